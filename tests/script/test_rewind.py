@@ -8,17 +8,21 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.script.file_access.journal import EVENTS, FileJournal
+from grapevine.script.file_access.redirection import OwnFiles, redirected
 from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
 from grapevine.script.file_access.stale_weights import StaleWeightGuard
+from grapevine.system.mirror import OUTSIDE, PREFIX
 from tests.ports import free_address
 from tests.script.machines import Start
 from tests.script.scripts.open_end import OpenEnd
@@ -27,12 +31,22 @@ from tests.script.scripts.open_end import OpenEnd
 class Peer(ExitStack):
     """One start of a script. To leave the `with` block is like a kill."""
 
-    def __init__(self, run: str = "first") -> None:
+    def __init__(self, run: str = "first", copy: PrivateCopy | None = None) -> None:
         super().__init__()
         self.calls, self.is_exact = 0, True
+        self.steps, self.is_member = 0, True
+        folder = Path(".journal", run).absolute()
+        if copy is not None:
+            self.enter_context(chdir(str(copy.cwd)))
+            self.enter_context(redirected(OwnFiles(copy.folder / OUTSIDE, lambda: self.calls > 0, 0.0)))
         self.guard = StaleWeightGuard(lambda: not self.is_exact, self.fall_behind, lambda: self.calls)
-        journal = FileJournal(Path(".journal", run).absolute())
-        self.rewind = FileRewind(journal, lambda: ScriptProgress(self.calls, self.is_exact), self.guard.is_result)
+        journal = FileJournal(folder, is_standby=copy is not None)
+        self.rewind = FileRewind(
+            journal,
+            lambda: ScriptProgress(self.calls, self.is_exact, self.is_member, self.steps),
+            self.guard.is_result,
+            None if copy is None else copy.folder.parent,
+        )
         self.guard.rewind = self.rewind
         self.enter_context(self.rewind.active())
         self.enter_context(self.guard.active())
@@ -43,7 +57,8 @@ class Peer(ExitStack):
 
     def train(self, save: Callable[[int], object], first: int, last: int) -> None:
         for epoch in range(first, last + 1):
-            self.calls += 1
+            self.calls += self.is_member
+            self.steps += 1
             self.rewind.confirm_saves()
             save(epoch)
 
@@ -113,6 +128,16 @@ def in_folder(epoch: int, staging: str = "") -> None:
         shutil.rmtree(f"out/{old}")
 
 
+def pruned_file_by_file(epoch: int) -> None:
+    os.makedirs(f"out/{epoch}")
+    save_file({"epoch": torch.tensor(epoch)}, f"out/{epoch}/model.safetensors")
+    Path(f"out/{epoch}/state.json").write_text(str(epoch))
+    if epoch > 1:
+        os.remove(f"out/{epoch - 1}/model.safetensors")
+        os.remove(f"out/{epoch - 1}/state.json")
+        os.rmdir(f"out/{epoch - 1}")
+
+
 def load_last() -> int:
     return int(torch.load("last.pt")) if os.path.exists("last.pt") else 0
 
@@ -143,6 +168,7 @@ STYLES: Final = {
     **{save.__name__: Style(save, load_last) for save in (in_place, renamed, rotated, through_temporary_file, linked)},
     **{save.__name__: Style(save, load_numbered) for save in (numbered, pruned_by_name, pruned_by_glob)},
     "with_pointer": Style(with_pointer, load_pointer),
+    "pruned_file_by_file": Style(pruned_file_by_file, load_folder),
     "in_folder": Style(in_folder, load_folder),
     "in_renamed_folder": Style(lambda epoch: in_folder(epoch, "out/staging"), load_folder),
 }
@@ -211,6 +237,78 @@ def test_the_script_saves_also_if_the_journal_cannot_be_written(capfd: pytest.Ca
         peer.train(in_place, 1, 2)
     assert load_last() == 2
     assert capfd.readouterr().err.count("can't rejoin after a restart") == 1
+
+
+@pytest.mark.parametrize(("start", "killed_at"), [(0, 0), (0, 2), (1, 1), (1, 2)])
+@pytest.mark.parametrize("style", ["renamed", "pruned_by_glob", "in_folder"])
+def test_files_from_a_takeover_are_rewound(
+    style: str, start: int, killed_at: int, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    save, resume = STYLES[style]
+    if start:
+        save(start)
+    temporary = tmp_path_factory.mktemp(PREFIX)
+    save_start([], temporary / "start.tar")
+    copy = PrivateCopy(temporary / "0", temporary / "start.tar")
+    with Peer() as peer:
+        peer.train(save, resume() + 1, killed_at)
+    with Peer(copy=copy) as standby:
+        standby.train(save, resume() + 1, 6)
+    copy.publish((), has_ended=True)
+    with Peer() as peer:
+        assert resume() == start
+        peer.train(save, start + 1, 4)
+    assert resume() == 6
+
+
+@pytest.mark.parametrize("killed_at", [3, 6])
+def test_a_peer_that_continues_alone_saves_again_after_its_newest_checkpoint(killed_at: int) -> None:
+    with Peer() as peer:
+        peer.train(in_place, 1, 4)
+    with Peer() as peer:
+        peer.train(in_place, 1, 1)
+        peer.is_member = False
+        peer.train(in_place, 2, killed_at)
+    assert load_last() == max(4, killed_at)
+
+
+def test_a_new_run_sees_weights_that_the_user_has_copied_into_an_incomplete_folder() -> None:
+    with Peer() as peer:
+        peer.fall_behind()
+        peer.train(in_folder, 1, 1)
+    save_file({"epoch": torch.tensor(1)}, "out/1/model.safetensors")
+    with Peer("second"):
+        assert load_folder() == 1
+
+
+def test_a_delayed_deletion_spares_a_file_that_native_code_has_written_since() -> None:
+    with Peer() as peer:
+        peer.train(numbered, 1, 2)
+    os.utime("out/1.pt", (1, 1))
+    with Peer() as peer:
+        peer.train(pruned_by_name, 1, 3)
+        os.truncate("out/1.pt", 1)
+        peer.rewind.finish()
+    assert sorted(os.listdir("out")) == ["1.pt", "3.pt"]
+
+
+def test_an_open_log_continues_if_the_journal_is_on_another_file_system(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.script.file_access.rewind.replace", Mock(side_effect=OSError))
+    for last in (2, 4):
+        with Peer() as peer:
+            peer.train(in_place, 1, 1)
+            with open("log.txt", "w") as log:
+                for epoch in range(2, last + 1):
+                    peer.train(in_place, epoch, epoch)
+                    print(epoch, file=log, flush=True)
+    assert Path("log.txt").read_text() == "2\n3\n4\n"
+
+
+def test_the_script_can_copy_a_link() -> None:
+    os.symlink("1.pt", "last.pt")
+    with Peer():
+        shutil.copy2("last.pt", "best.pt", follow_symlinks=False)
+    assert os.readlink("best.pt") == "1.pt"
 
 
 #: It does not save its random generator, so its result shows from which step it has resumed.

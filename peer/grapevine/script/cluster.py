@@ -169,14 +169,14 @@ class Cluster:
         run = f"{seed:08x}"
         if self._request.checkpoint is not None:  # all runs with this folder have the same seed
             run = self._agree(RUN_ID, os.urandom(8)).hex()
-        journal = FileJournal(Path(place.folder, run))
+        journal = FileJournal(Path(place.folder, run), is_standby=not place.is_writer and not self._number)
         is_writer = place.is_writer and not self._number
         if is_writer and journal.last_save:
             print_notice(
                 "the script starts with its files as they were when this run began; "
                 "its newer files stay untouched until it has caught up"
             )
-        if is_writer or journal.created or journal.backups:
+        if not self._number or journal.created or journal.backups:
             rewind = FileRewind(journal, self._progress, self._files.is_result, None if is_writer else self._temporary)
             self._patches.enter_context(rewind.active())
             self._files.rewind = rewind
@@ -186,7 +186,7 @@ class Cluster:
             return ScriptProgress(is_member=self._split is None)
         exchanges, _, forward = self._hooks.parts
         is_exact = exchanges.is_exact and forward.has_all_weights
-        return ScriptProgress(exchanges.position[0], is_exact, exchanges.link.is_open)
+        return ScriptProgress(exchanges.position[0], is_exact, exchanges.link.is_open, exchanges.gain.steps)
 
     def split_loader(self) -> None:
         """Divide the batches from now on, and no longer the calls."""

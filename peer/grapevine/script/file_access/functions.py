@@ -33,6 +33,7 @@ EXISTENCE: Final[Functions] = ((os, "lstat"), (os, "access"))
 LIST: Final[Functions] = ((os, "listdir"), (os, "scandir"))
 MOVE: Final[Functions] = ((os, "replace"), (os, "rename"))
 DELETE: Final[Functions] = ((os, "remove"), (os, "unlink"), (shutil, "rmtree"))
+DELETE_FOLDER: Final[Functions] = ((os, "rmdir"),)
 LINK: Final[Functions] = ((os, "symlink"),)
 MAKE_FOLDER: Final[Functions] = ((os, "mkdir"),)
 MAKE_TEMPORARY_FOLDER: Final[Functions] = ((tempfile, "mkdtemp"),)
@@ -57,7 +58,12 @@ def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterat
     with ExitStack() as stack:
         for functions, wrap in wrappers.items():
             for module, name in functions:
+                old = getattr(module, name)
                 stack.enter_context(patched(module, name, wrap))
+                if old in os.supports_follow_symlinks:  # `shutil.copystat` only calls the functions in this set
+                    os.supports_follow_symlinks.add(new := getattr(module, name))
+                    if new is not old:
+                        stack.callback(os.supports_follow_symlinks.discard, new)
         yield
 
 

@@ -1,6 +1,7 @@
 """Records on disk how a run has changed the script's files, so that a restarted peer can rewind them (rewind.py).
 
-Each run has a folder with an append-only list of events, and with backups of the files from which the run began."""
+Each run has a folder with an append-only list of events, and with backups of the files from which the run began. In a shared
+folder, each host that may take over has a list of its own, because appends of several hosts are not atomic on NFS."""
 
 from __future__ import annotations
 
@@ -14,6 +15,7 @@ from os import listdir, lstat, replace, utime  # bound at import, because the sc
 from pathlib import Path
 from typing import Final, Literal
 
+from grapevine.script.file_access.functions import is_binary
 from grapevine.system.mirror import in_mirror, original
 
 #: "created": the path did not exist when the run began. "backed up": the journal has its first version. "saving", "saved": the script
@@ -32,49 +34,58 @@ class FileJournal:
         incomplete: The folders that a fast-forward has created, in this run or the previous one.
         saved: The binary files that the training has written.
         last_save: The number of training calls before the newest binary file.
+        last_step: The number of optimizer steps before it.
+        is_standby: Whether this process runs in a private copy that is published if the writing host fails.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_standby: bool = False) -> None:
         self.folder = folder
+        self.is_standby = is_standby
         self.created: set[Path] = set()
         self.backups: dict[Path, Path] = {}
         self.incomplete: set[Path] = set()
         self.saved: set[Path] = set()
-        self.last_save = 0
+        self.last_save = self.last_step = 0
         self._home = original(Path.cwd())
         self._versions: dict[Path, tuple[int, int]] = {}
-        self._exists = (folder / EVENTS).exists()
-        if self._exists:
-            with suppress(OSError), (folder / EVENTS).open("rb") as lines:
+        self._events = folder / (f"standby-{os.urandom(8).hex()}-{EVENTS}" if is_standby else EVENTS)
+        lists = sorted(folder.glob(f"*{EVENTS}"), reverse=True)  # that of the writing host comes last
+        self._exists = bool(lists)
+        for events in lists:
+            with suppress(OSError), events.open("rb") as lines:
                 for line in lines:
                     with suppress(ValueError, TypeError):  # a crash can tear a line
                         self._apply(*json.loads(line))
-        else:
+        if not self._exists:
             for events in folder.parent.glob(f"*/{EVENTS}"):
                 self.incomplete |= FileJournal(events.parent).incomplete
+            # The user may have copied the weights from another host, or continued with plain `python`.
+            self.incomplete = {each for each in self.incomplete if not any(map(is_binary, tree(each)))}
             self.created |= self.incomplete
 
-    def add(self, event: Event, path: Path, call: int = 0) -> None:
+    def add(self, event: Event, path: Path, call: int = 0, step: int = 0) -> None:
         """Append an event. The first one deletes the journals of earlier runs. Raises OSError."""
         self._create()
         name = str(path.relative_to(self._home) if path.is_relative_to(self._home) else path)
-        modified_at = _modified_at(path) if event == "saved" else 0
-        with io.FileIO(self.folder / EVENTS, "a") as file:
-            file.write(b"\n" + json.dumps([event, name, call, modified_at]).encode())
-        self._apply(event, name, call, modified_at)
+        modified_at = modification_time(path) if event == "saved" else 0
+        with io.FileIO(self._events, "a") as file:
+            file.write(b"\n" + json.dumps([event, name, call, modified_at, step]).encode())
+        self._apply(event, name, call, modified_at, step)
 
     def back_up(self, path: Path) -> None:
         """Keep the present version of a file, or of a folder with its contents. Raises OSError."""
+        if self.is_standby and self._backup_of(path).is_file():
+            self.add("backed up", path)  # the writing host may have changed the original since
         for each in tree(path):
             if each not in self.backups and each not in self.created:
                 self._create()
                 # The script may have deleted the target of a link already.
-                copy_entry(self.backups.get(each.resolve(), each), self._backup_of(each))
+                copy_entry(self.backups.get(each.resolve(), each), self._backup_of(each), overwrite=False)
                 self.add("backed up", each)
 
     def has_version(self, path: Path, call: int) -> bool:
         """Return whether the disk has the complete file that the script saved after this training call."""
-        return path in self._versions and self._versions[path] == (call, _modified_at(path))
+        return path in self._versions and self._versions[path] == (call, modification_time(path))
 
     def _create(self) -> None:
         if self._exists:
@@ -91,7 +102,7 @@ class FileJournal:
             return self.folder / "relative" / path.relative_to(self._home)
         return in_mirror(self.folder / "absolute", path)
 
-    def _apply(self, event: Event, name: str, call: int, modified_at: int) -> None:
+    def _apply(self, event: Event, name: str, call: int, modified_at: int, step: int) -> None:
         path = self._home / name
         if event == "created":
             self.created.add(path)
@@ -103,6 +114,7 @@ class FileJournal:
         elif event == "saving":
             self.saved.add(path)
             self.last_save = max(self.last_save, call)
+            self.last_step = max(self.last_step, step)
             self.incomplete -= {path, *path.parents}
         elif modified_at:
             self._versions[path] = call, modified_at
@@ -121,7 +133,7 @@ def tree(path: Path) -> list[Path]:
     return [path, *(each for name in names for each in tree(path / name))]
 
 
-def copy_entry(source: Path, target: Path) -> None:
+def copy_entry(source: Path, target: Path, *, overwrite: bool = True) -> None:
     """Copy a file atomically with its times, or a folder without its contents. Raises OSError."""
     target.parent.mkdir(parents=True, exist_ok=True)
     if is_folder(source):
@@ -136,12 +148,14 @@ def copy_entry(source: Path, target: Path) -> None:
                 shutil.copyfileobj(old, new)
                 status = os.fstat(old.fileno())
             utime(partial, ns=(status.st_atime_ns, status.st_mtime_ns))
-        replace(partial, target)
+        if overwrite or not os.path.lexists(target):
+            replace(partial, target)
     finally:
         partial.unlink(missing_ok=True)
 
 
-def _modified_at(path: Path) -> int:
+def modification_time(path: Path) -> int:
+    """Return nanoseconds, or 0 if the disk has nothing at this path."""
     with suppress(OSError):
         return lstat(path).st_mtime_ns
     return 0

@@ -75,12 +75,7 @@ class OwnFiles:
                 continue
             with suppress(OSError):
                 file.flush()
-                own = self._find(path) or self._copy(path, path)
-                position = os.lseek(file.fileno(), 0, os.SEEK_CUR)
-                new = os.open(own, os.O_RDWR | getattr(os, "O_BINARY", 0))
-                os.dup2(new, file.fileno(), inheritable=False)
-                os.close(new)
-                os.lseek(file.fileno(), position, os.SEEK_SET)
+                reopen(file, self._find(path) or self._copy(path, path))
         self._early.clear()
 
     def write(self, save: Method) -> Method:
@@ -278,6 +273,15 @@ class OwnFiles:
             if absolute.is_relative_to(folder) and not (is_here and folder in here.parents):
                 return folder == TEMPORARY != absolute and _is_named(folder / absolute.relative_to(folder).parts[0])
         return not any(part.startswith(".") for part in (absolute.relative_to(here) if is_here else absolute).parts)
+
+
+def reopen(file: IO[Any], path: Path) -> None:
+    """Let an open file continue in its copy at this path. Raises OSError."""
+    position = os.lseek(file.fileno(), 0, os.SEEK_CUR)
+    new = os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0))
+    os.dup2(new, file.fileno(), inheritable=False)
+    os.close(new)
+    os.lseek(file.fileno(), position, os.SEEK_SET)
 
 
 def absolute_path(path: Any) -> Path:

@@ -8,6 +8,8 @@ These patches lie below those of stale_weights.py, and never see a write of wron
 
 from __future__ import annotations
 
+import glob
+import inspect
 import os
 import shutil
 import threading
@@ -16,12 +18,13 @@ from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from os import replace, unlink  # bound at import, because the script gets patched versions
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from grapevine.script.file_access import functions
-from grapevine.script.file_access.journal import FileJournal, copy_entry, is_folder, tree
+from grapevine.script.file_access.journal import FileJournal, copy_entry, is_folder, modification_time, tree
 from grapevine.script.file_access.listing_order import Entries
-from grapevine.script.file_access.redirection import CHECKPOINTS, is_path, place_of
+from grapevine.script.file_access.redirection import CHECKPOINTS, is_path, place_of, reopen
 from grapevine.script.patching import Method
 from grapevine.system.mirror import in_mirror, is_private, original
 from grapevine.system.own_process import print_notice
@@ -38,12 +41,14 @@ class ScriptProgress(NamedTuple):
     Attributes:
         calls: The number of training calls so far.
         is_exact: Whether the weights are right.
-        is_member: Whether the script still shares its calls with the cluster.
+        is_member: Whether the script still shares its calls with the cluster. If not, `calls` no longer advances.
+        steps: The number of optimizer steps so far.
     """
 
     calls: int = 0
     is_exact: bool = True
     is_member: bool = True
+    steps: int = 0
 
 
 class FileRewind:
@@ -53,7 +58,7 @@ class FileRewind:
         journal: The journal of this run.
         progress: Returns how far the script is.
         is_result: Returns whether a path belongs to the results of the training.
-        private_folder: A temporary folder, if the process runs in a private copy. Such a process only reads the journal.
+        private_folder: A temporary folder, if the process runs in a private copy. Unless it is a standby, it only reads the journal.
     """
 
     def __init__(
@@ -71,11 +76,13 @@ class FileRewind:
         self._earlier = {each for path in (*self._view, *journal.saved) for each in (path, *path.parents)}
         self._names = {path.name for path in self._earlier}  # rules out most paths without resolving their links
         self._last_save = journal.last_save or -1
+        self._last_step = journal.last_step
         self._inputs: set[Path] = set()  # what the script has read before its training, and the folders above
         self._prepared: set[Path] = set()  # what it has created before its training
         self._recreated: set[Path] = set()  # paths from the journal that were absent at the restart
         self._stand_ins: dict[Path, Path] = {}
-        self._deleted: set[Path] = set()  # protected paths that the script believes to have deleted
+        self._open_files = WeakKeyDictionary[IO[Any], str]()  # with the paths of their stand-ins
+        self._deleted: dict[Path, int] = {}  # what the script believes to have deleted, with the modification times
         self._saving: dict[Path, int] = {}
         self._has_saved = self._has_warned = False
         self._thread, self._pid = threading.local(), os.getpid()
@@ -91,9 +98,16 @@ class FileRewind:
             functions.LIST: lambda old: _in_current_folder(self._wrap(self._list, (), old)),
             functions.MOVE: partial(self._wrap, self._move, ("src", "dst")),
             functions.DELETE: partial(self._wrap, self._delete, ("path",)),
+            functions.DELETE_FOLDER: partial(self._wrap, self._delete_folder, ("path",)),
             functions.LINK: partial(self._wrap, self._link, ("src", "dst"), at=1),
             functions.MAKE_FOLDER: partial(self._wrap, self._make_folder, ("path",)),
         }
+        globber: Any = getattr(
+            glob, "_StringGlobber", None
+        )  # `Path.glob` of Python 3.13 binds these functions at import
+        if all(inspect.isbuiltin(getattr(globber, name, None)) for name in ("scandir", "lstat")):
+            wrappers[((globber, "scandir"),)] = lambda old: staticmethod(self._wrap(self._list, (), old))
+            wrappers[((globber, "lstat"),)] = lambda old: staticmethod(self._wrap(self._inspect, (), old))
         try:
             with functions.replaced(wrappers):
                 yield
@@ -142,9 +156,12 @@ class FileRewind:
         with self.paused():
             self._release()
             if self._has_saved:
-                for place in self._deleted:
+                for place, modified_at in sorted(self._deleted.items(), reverse=True):
                     with suppress(OSError):
-                        _remove(place)
+                        if is_folder(place):
+                            place.rmdir()
+                        elif modification_time(place) == modified_at:  # else native code has written a new file
+                            unlink(place)
 
     # the patched functions
 
@@ -181,14 +198,17 @@ class FileRewind:
         if options.get("opener") is not None:  # the path can be that of a folder, as in `tempfile`
             return old(path, mode, *args, **options)
         if {*mode} & {*"wx"}:
-            return old(self._target(path, is_save="b" in mode), mode, *args, **options)
-        if not {*mode} & {*"a+"}:
+            path = self._target(path, is_save="b" in mode)
+        elif not {*mode} & {*"a+"}:
             return self._load(old, path, mode, *args, **options)
-        if (visible := self._visible(path)) is not path:
+        elif (visible := self._visible(path)) is not path:
             path = self._target(path, is_save=False)
             if path != visible and os.path.exists(visible):
                 copy_entry(Path(visible), place_of(path))
-        return old(path, mode, *args, **options)
+        file = old(path, mode, *args, **options)
+        if isinstance(path, str) and path.startswith(str(self._scratch)):
+            self._open_files[file] = path
+        return file
 
     def _list(self, old: Method, path: Any) -> Any:
         if not self._view or isinstance(path, bytes):
@@ -230,6 +250,18 @@ class FileRewind:
             if os.path.lexists(place):
                 self._record(place)
         old(path, *args, **options)
+
+    def _delete_folder(self, old: Method, path: Any, **options: Any) -> None:
+        place = place_of(path)
+        contents = tree(place)[1:] if self._view else []
+        seems_empty = contents and all(map(self._is_hidden, contents))
+        is_only_backup = original(place) in self._journal.backups and not os.path.lexists(place)
+        if seems_empty or is_only_backup:
+            self._hide(place)
+            return
+        if self._is_result(path) and is_folder(place) and not os.listdir(place):
+            self._record(place)
+        old(path, **options)
 
     def _move(self, old: Method, source: Any, target: Any, **options: Any) -> None:
         start, end = place_of(source), place_of(target)
@@ -290,7 +322,8 @@ class FileRewind:
 
     def _is_behind(self) -> bool:
         progress = self._progress()
-        return not progress.is_exact or progress.calls <= self._last_save
+        has_passed_alone = not progress.is_member and progress.steps > self._last_step
+        return not progress.is_exact or (progress.calls <= self._last_save and not has_passed_alone)
 
     def _is_hidden(self, place: Path) -> bool:
         return self._view.get(original(place), place) is None
@@ -309,13 +342,14 @@ class FileRewind:
             self._names.add(each.name)
             if stand_in := self._stand_ins.pop(each, None):
                 stand_in.unlink(missing_ok=True)
-        if self._is_writer or is_private(place):
-            self._deleted.add(place)
+            if self._is_writer or is_private(place):
+                self._deleted[each] = modification_time(each)
 
     def _reveal(self, place: Path) -> None:
         self._stand_ins.pop(place, None)
         self._view.pop(original(place), None)
-        self._deleted -= {place, *place.parents}
+        for each in (place, *place.parents):
+            self._deleted.pop(each, None)
         for folder in filter(self._is_hidden, place.parents):
             del self._view[original(folder)]
 
@@ -326,6 +360,10 @@ class FileRewind:
             self._record(place)
             with suppress(FileNotFoundError):
                 _move_file(stand_in, place)
+                for file, path in [*self._open_files.items()]:
+                    with suppress(OSError, ValueError):  # the script has closed it
+                        if path == str(stand_in) and not os.path.samestat(os.fstat(file.fileno()), place.stat()):
+                            reopen(file, place)
         hidden = self._journal.incomplete | {*map(original, self._deleted)}
         self._view = {path: None for path, shown in [*self._view.items()] if shown is None and path in hidden}
 
@@ -335,9 +373,10 @@ class FileRewind:
         """Add a change of the disk to the journal, before it happens."""
         journal, progress = self._journal, self._progress()
         is_new = not os.path.lexists(place)
-        if is_new and original(place) in self._earlier:
-            self._recreated.add(original(place))
-        if not (self._is_writer and progress.is_member and os.getpid() == self._pid):
+        place = original(place)
+        if is_new and place in self._earlier:
+            self._recreated.add(place)
+        if not ((self._is_writer or journal.is_standby) and progress.is_member and os.getpid() == self._pid):
             return
         with self._journaling():
             if place in self._inputs and not is_new and place not in self._prepared:
@@ -350,11 +389,12 @@ class FileRewind:
             for each in created:
                 if each not in journal.created and each not in journal.backups and len(journal.created) < MAX_PATHS:
                     journal.add("created", each)
-            if is_new_folder and not progress.is_exact:
+            if is_new_folder and not progress.is_exact and self._is_writer:
                 journal.add("incomplete", place)
             if is_save and progress.is_exact and (place in journal.saved or len(journal.saved) < MAX_PATHS):
-                journal.add("saving", place, progress.calls)
-                self._saving[place] = progress.calls
+                journal.add("saving", place, progress.calls, progress.steps)
+                if self._is_writer:
+                    self._saving[place] = progress.calls
 
     @contextmanager
     def _journaling(self) -> Iterator[None]:
@@ -362,7 +402,7 @@ class FileRewind:
         try:
             yield
         except OSError as error:
-            if not self._has_warned:
+            if self._is_writer and not self._has_warned:  # a standby can outlast the journal
                 print_notice(
                     f"warning: can't write into {self._journal.folder.parent}: {error.strerror}. "
                     "If the script resumes from its own checkpoint, this peer can't rejoin after a restart"
