@@ -68,7 +68,10 @@ def test_the_page_of_limits_names_all_that_is_patched() -> None:
     code = "".join(path.read_text() for path in (ROOT / "peer/grapevine/script").rglob("*.py"))
     names = set(re.findall(r'patched\([\w.]+, "(\w+)"', code))
     names |= {
-        name for key, group in vars(functions).items() if key.isupper() and key != "SAVE_ARGUMENTS" for _, name in group
+        name
+        for key, group in vars(functions).items()
+        if key.isupper() and key not in ("SAVE_ARGUMENTS", "TEXT_BYTES")
+        for _, name in group
     }
     assert {"__call__", "rmtree"} <= names
     assert names <= set(re.findall(r"\w+", page))
