@@ -72,7 +72,7 @@ class HostBatches:
     """One process's end of the exchange. Raises OSError.
 
     Args:
-        folder: A folder that only the processes of this command use.
+        folder: The private folder of this command. Other users must not have access, because batches are pickled.
         number: The number of this process. Process 0 sends, and all others receive.
     """
 
