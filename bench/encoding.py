@@ -23,7 +23,8 @@ from grapevine.balancing.shards import Part
 from grapevine.protocols.shared_batches import messages as batches
 from grapevine.protocols.shared_calls import messages as calls
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
+from grapevine.script.shared_calls.recovery.reads import Reads
+from grapevine.script.state.read_hooks import seen_reads
 
 
 def microseconds(function: Callable[[], object]) -> float:

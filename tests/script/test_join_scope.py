@@ -15,10 +15,10 @@ import grapevine
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
-from grapevine.script.shared_calls.recovery.variables import small_tensors
 from grapevine.script.state import training_state
 from grapevine.script.state.model_buffers import ModelBuffers
 from grapevine.script.state.scope import JoinScope
+from grapevine.script.state.variables import small_tensors
 from grapevine.script.state.weights import exported
 from tests.ports import free_address
 from tests.script.machines import Start

@@ -109,6 +109,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.script.files": "grapevine.script.file_access.redirection",
         "grapevine.script.folders": "grapevine.script.file_access.listing_order",
         "grapevine.script.gossip.kept_files": "grapevine.script.file_access.kept_files",
+        "grapevine.script.shared_calls.recovery.variables": "grapevine.script.state.variables",
         "grapevine.script.optimizer_state": "grapevine.script.state.optimizer_state",
         "grapevine.script.split": "grapevine.script.shared_batches",
         "grapevine.script.split.agreement": "grapevine.script.step_gradients.agreement",

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from grapevine.script.shared_calls.recovery.legacy_read_keys import legacy_key
-from grapevine.script.shared_calls.recovery.read_keys import read_key
-from grapevine.script.shared_calls.recovery.variables import Variables, small_tensors
+from grapevine.script.state.read_keys import read_key
+from grapevine.script.state.variables import Variables, small_tensors
 
 READS = """
 import contextlib, logging

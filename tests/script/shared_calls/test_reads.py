@@ -14,7 +14,8 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import Entry, join
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.recovery import reads
-from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
+from grapevine.script.shared_calls.recovery.reads import Reads
+from grapevine.script.state.read_hooks import seen_reads
 
 RIGHT = torch.arange(1.0, 41.0)
 

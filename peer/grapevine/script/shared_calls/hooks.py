@@ -37,7 +37,7 @@ from grapevine.script.shared_calls.profile.advice import whole_account
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
 from grapevine.script.shared_calls.recovery.fast_forward import FastForward
-from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
+from grapevine.script.shared_calls.recovery.reads import Reads
 from grapevine.script.shared_calls.recovery.skipped_updates import Arguments, SkippedUpdates
 from grapevine.script.shared_calls.reduction.compressing import compressed_fraction, planned_bytes
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
@@ -48,6 +48,7 @@ from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
+from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.state.scope import JoinScope, join_scope
 from grapevine.system.torch_internals import (
     ORIGINAL_MODULE,

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from grapevine.script.patching import Method, patched
-from grapevine.script.shared_calls.recovery.reads import FUNCTIONS, METHODS
-from grapevine.script.shared_calls.recovery.variables import SMALL_BYTES
+from grapevine.script.state.read_hooks import FUNCTIONS, METHODS
+from grapevine.script.state.variables import SMALL_BYTES
 
 #: The results of these functions don't depend on the values of a tensor.
 _INDEPENDENT: Final = frozenset(

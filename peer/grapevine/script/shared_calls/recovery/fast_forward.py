@@ -22,10 +22,10 @@ from grapevine.script.shared_calls.recovery.healing import heal
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
 from grapevine.script.shared_calls.recovery.reads import Reads
 from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
-from grapevine.script.shared_calls.recovery.variables import Variables, small_tensors
 from grapevine.script.shared_calls.tensors.digests import settings_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.state.scope import join_scope
+from grapevine.script.state.variables import Variables, small_tensors
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import version_of

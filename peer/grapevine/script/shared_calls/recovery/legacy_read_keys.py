@@ -15,7 +15,7 @@ from types import CodeType, FrameType
 from typing import Final
 from zlib import crc32
 
-from grapevine.script.shared_calls.recovery.read_keys import COMPREHENSIONS, module_of, statement_lines
+from grapevine.script.state.read_keys import COMPREHENSIONS, module_of, statement_lines
 
 _PREFIX: Final = "#"
 _NUM_CALLERS: Final = 8

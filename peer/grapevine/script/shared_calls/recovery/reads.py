@@ -2,7 +2,7 @@
 
 Its own tensors can come from old weights, or from zeros in place of large results. With the logged values, it still decides as the others
 have: about an early stop, a learning rate or its best model. All reads between two events are one entry. A read is identified by its line
-(read_keys.py) and by its rank among those of this line, so a line that only one machine runs shifts no other one.
+(state/read_keys.py) and by its rank among those of this line, so a line that only one machine runs shifts no other one.
 
 The log can lack values, but it keeps a checksum of each line. So a script goes on if its own values are right, such as random indices."""
 
@@ -10,37 +10,26 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial, wraps
+from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import numpy
-import torch
-from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import Entry, join, split
 from grapevine.protocols.shared_calls.records import READS
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.recovery.legacy_read_keys import are_legacy, legacy_key
-from grapevine.script.shared_calls.recovery.read_keys import OPTIMIZER, module_of, read_key
 from grapevine.script.shared_calls.tensors.packing import CALL_BYTES, EVALUATION_BYTES, FEW
-from grapevine.script.state.scope import join_scope
+from grapevine.script.state.read_hooks import PLAIN
+from grapevine.script.state.read_keys import read_key
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
-from grapevine.system.torch_internals import LoaderIterator, script_operators
 
-METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
-#: These are methods, and also functions of torch.
-FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
-#: Other results are no values, such as the symbols of a tracer.
-PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
 #: A full log keeps the first values of each line, if they have at most so many characters. Of longer ones it keeps a checksum.
 SHORT: Final = 400
 #: A checksum begins with this character.
@@ -154,60 +143,6 @@ class Reads:
             self._exchanges.record(Entry(self._exchanges.reads_position, READS, data=data))
         self._lines.clear()
         self._values, self._room, self._logged = {}, CALL_BYTES, None
-
-
-@contextmanager
-def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
-    """Pass all reads inside a `with` block to the object that `current` returns, if any."""
-    is_busy = False  # these methods call each other
-
-    def replace(name: str, method: Method) -> Method:
-        @wraps(method)
-        def new(*args: Any, **options: Any) -> Any:
-            nonlocal is_busy
-            if name in FUNCTIONS and torch.compiler.is_compiling() and args:  # it no longer knows torch's own function
-                return getattr(torch.ops.aten, name)(*args, **options)
-            if torch.compiler.is_compiling() or is_busy:
-                return method(*args, **options)
-            if module_of(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
-                return method(*args, **options)
-            if (scope := join_scope()) is not None and args and scope.is_unrelated_weight(args[0]):
-                return method(*args, **options)
-            is_busy = True
-            while caller.f_back is not None and module_of(caller) == Tensor.__format__.__module__:
-                caller = caller.f_back
-            try:
-                return reads.see(name, method(*args, **options), caller)
-            finally:
-                is_busy = False
-
-        return new
-
-    def unseen(load: Method) -> Method:
-        """The reads of a data set are many, and are never logged."""
-
-        def new(iterator: Any) -> Any:
-            nonlocal is_busy
-            if torch.compiler.is_compiling() or is_busy or current() is None:
-                return load(iterator)
-            is_busy = True
-            try:
-                return load(iterator)
-            finally:
-                is_busy = False
-
-        return new
-
-    with ExitStack() as patches:
-        patches.enter_context(patched(LoaderIterator, "__next__", unseen))
-        for name in (*METHODS, *FUNCTIONS):
-            patches.enter_context(patched(Tensor, name, partial(replace, name)))
-        operators = script_operators()
-        for name in FUNCTIONS:
-            patches.enter_context(patched(torch, name, partial(replace, name)))
-            operators[number := id(getattr(torch, name))] = f"aten::{name}"
-            patches.callback(operators.pop, number)
-        yield
 
 
 def _checksum(text: str) -> str:

@@ -195,7 +195,7 @@ class _Functions(TorchFunctionMode):
 
     _READING = frozenset(
         {"tolist", "numpy", "__array__", "__repr__"}
-    )  # by name, because recovery/reads.py replaces them
+    )  # by name, because state/read_hooks.py replaces them
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 

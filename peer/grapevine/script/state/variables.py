@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.script.devices.transfers import overwrite
-from grapevine.script.shared_calls.recovery.read_keys import COMPREHENSIONS
+from grapevine.script.state.read_keys import COMPREHENSIONS
 from grapevine.script.state.scope import join_scope
 from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import CHILDREN, version_of

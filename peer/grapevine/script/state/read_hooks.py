@@ -1,0 +1,84 @@
+"""Intercepts the values that a script reads from tensors, as with `item()`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from types import FrameType
+from typing import Any, Final, Protocol
+
+import numpy
+import torch
+from torch import Tensor
+
+from grapevine.script.patching import Method, patched
+from grapevine.script.state.read_keys import OPTIMIZER, module_of
+from grapevine.script.state.scope import join_scope
+from grapevine.system.torch_internals import LoaderIterator, script_operators
+
+METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
+#: These are methods, and also functions of torch.
+FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
+#: Other results are no values, such as the symbols of a tracer.
+PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
+
+
+class ReadObserver(Protocol):
+    def see(self, name: str, value: Any, caller: FrameType) -> Any:
+        """Return what the script gets from the method `name`, whose own result is `value`."""
+
+
+@contextmanager
+def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
+    """Pass all reads inside a `with` block to the object that `current` returns, if any."""
+    is_busy = False  # these methods call each other
+
+    def replace(name: str, method: Method) -> Method:
+        @wraps(method)
+        def new(*args: Any, **options: Any) -> Any:
+            nonlocal is_busy
+            if name in FUNCTIONS and torch.compiler.is_compiling() and args:  # it no longer knows torch's own function
+                return getattr(torch.ops.aten, name)(*args, **options)
+            if torch.compiler.is_compiling() or is_busy:
+                return method(*args, **options)
+            if module_of(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
+                return method(*args, **options)
+            if (scope := join_scope()) is not None and args and scope.is_unrelated_weight(args[0]):
+                return method(*args, **options)
+            is_busy = True
+            while caller.f_back is not None and module_of(caller) == Tensor.__format__.__module__:
+                caller = caller.f_back
+            try:
+                return reads.see(name, method(*args, **options), caller)
+            finally:
+                is_busy = False
+
+        return new
+
+    def unseen(load: Method) -> Method:
+        """The reads of a data set are many, and are never logged."""
+
+        def new(iterator: Any) -> Any:
+            nonlocal is_busy
+            if torch.compiler.is_compiling() or is_busy or current() is None:
+                return load(iterator)
+            is_busy = True
+            try:
+                return load(iterator)
+            finally:
+                is_busy = False
+
+        return new
+
+    with ExitStack() as patches:
+        patches.enter_context(patched(LoaderIterator, "__next__", unseen))
+        for name in (*METHODS, *FUNCTIONS):
+            patches.enter_context(patched(Tensor, name, partial(replace, name)))
+        operators = script_operators()
+        for name in FUNCTIONS:
+            patches.enter_context(patched(torch, name, partial(replace, name)))
+            operators[number := id(getattr(torch, name))] = f"aten::{name}"
+            patches.callback(operators.pop, number)
+        yield
