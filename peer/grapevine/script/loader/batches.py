@@ -37,7 +37,7 @@ from grapevine.script.loader.passes import (
     read_batch,
 )
 from grapevine.script.loader.placeholders import is_cycled, placeholder_batches, request_placeholder
-from grapevine.script.loader.position import DataPosition, PassPosition, has_used
+from grapevine.script.loader.position import DataPosition, PassPosition, Phase, has_used
 from grapevine.script.loader.random_order import OrderState, StepRandom, has_drawn
 from grapevine.script.loader.step_samples import StepSamples
 from grapevine.script.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
@@ -113,6 +113,7 @@ class Batches:
         self._target: DataPosition | None = None  # the position to which the loop skips
         self._target_passes: list[PassPosition] = []  # those of the target that have not begun here
         self._placeholder_size = 1
+        self.phase = Phase.AFTER_STEP
 
     # for the cluster
 
@@ -243,7 +244,7 @@ class Batches:
         known size."""
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
-        weight = self._steps.finish()
+        weight, self.phase = self._steps.finish(), Phase.AFTER_STEP
         self._record_passes()
         self.random.leave_batch()
         if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
@@ -271,7 +272,7 @@ class Batches:
         has_loader = self._sources.longest or self._has_older_pass
         if isinstance(batch, list) and has_loader and len(set(map(num_samples, batch)) - {0}) == 1:
             return cast(T, list(self.take_part(tuple(batch))))  # a DataLoader has made this list
-        length = num_samples(batch)
+        length, self.phase = num_samples(batch), Phase.BEFORE_STEP
         part = self._next_part(self._own, length)
         is_skipped = part is not None and self._is_skipped(self._own)
         part = EMPTY if is_skipped else part
@@ -509,8 +510,11 @@ class Batches:
                 self.random.enter(self.own_seed)
             if not current.num_received:
                 current.is_looped = is_in_for_statement()
+            # If the pass ends now, a framework that reads ahead still has a batch to train with.
+            self.phase = Phase.BEFORE_STEP if current.num_ahead else Phase.EVALUATION
             with self._read_samples():
                 batch, data = read_batch(current, partial(read, iterator))
+            self.phase = Phase.BEFORE_STEP if self._trains_with(current) else Phase.EVALUATION
             if torch.is_grad_enabled():
                 self._steps.receive(batch)
             return data
@@ -530,6 +534,8 @@ class Batches:
         def new(module: nn.Module, mode: bool = True) -> Any:
             if self._is_own_thread():
                 self._modes.set(module, mode)
+                if self.phase is Phase.AFTER_STEP and not mode:
+                    self.phase = Phase.EVALUATION
             return train(module, mode)
 
         return new

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import TypedDict
 
 from torch import Tensor
+
+
+class Phase(Enum):
+    """What a loop does with its data."""
+
+    BEFORE_STEP = auto()  # it computes the gradient of a training batch
+    AFTER_STEP = auto()  # it may still use this batch
+    EVALUATION = auto()  # its epoch has ended, or it has called `eval()` or read another loader
 
 
 class PassPosition(TypedDict):

@@ -14,28 +14,35 @@ import torch
 from torch.optim import Optimizer
 
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.file_access.kept_files import KeptFiles
 from grapevine.script.loader.batches import Batches
+from grapevine.script.shared_batches.best_model import ModelFiles, restore_variables, scores_and_copies
+from grapevine.script.shared_batches.metrics import Metrics
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import print_notice, print_warning
 
 #: This many values of this many parameters identify the weights with which a script starts.
 NUM_VALUES: Final = 64
 NUM_PARAMETERS: Final = 8
-SKIPPING: Final = "the run is at step {}; the script skips the steps before it, so its figures for them are wrong"
-OTHER_START: Final = (
-    "this script started with other weights than the run, perhaps from a checkpoint of its own. It copies the model of the run, but keeps "
-    "its own count of epochs and its own position in the data"
+SKIPPING: Final = (
+    "the run is at step {}; the script skips the steps before it, so its sums over their training batches are wrong"
 )
+OWN_COUNT: Final = (
+    "This peer copies the model of the run, but keeps its own count of epochs and its own position in the data"
+)
+OTHER_START: Final = (
+    f"this script started with other weights than the run, perhaps from a checkpoint of its own. {OWN_COUNT}"
+)
+NO_METRICS: Final = "the results of the run's earlier evaluations can't be restored: {}"
+TO_RESUME: Final = "The checkpoint stays. If these results decide nothing, such as early stopping or the best model, add --resume-changed"
 OTHER_TRAINING: Final = (
     "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
 )
 ENDED_EARLY: Final = (
-    "the training has not continued: the script ended after {} steps, while it skipped to step {}. Evaluations do not improve in "
-    "skipped steps, so turn off early stopping if the script uses it"
+    "the training has not continued: the script ended after {} steps, while it skipped to step {}. Check that it has the "
+    "same number of epochs as the run, and that it does not stop on a sum over training batches"
 )
 
 
@@ -44,6 +51,8 @@ class CatchUp:
 
     Attributes:
         files: Protects the files that the run wrote in the skipped steps.
+        metrics: Gives the script the values that the run read in the skipped steps.
+        num_uncounted: The steps in a copied state that the script has neither made nor skipped.
         has_common_start: Whether all peers build the same initial weights.
         expects_checkpoint: Whether the loop is still in its first steps, after which it gets a checkpoint.
         accepts_changes: `--resume-changed`.
@@ -51,13 +60,17 @@ class CatchUp:
     """
 
     def __init__(self, gradients: Gradients, batches: Batches) -> None:
-        self.files = KeptFiles(lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)))
+        self.files = ModelFiles(lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)))
         self.has_common_start = self.expects_checkpoint = self.accepts_changes = False
         self.is_aligned = True
+        self.metrics = Metrics(lambda: batches.phase, self._on_mismatch)
+        self.num_uncounted = self._num_sums = 0
+        self._can_skip, self._has_warned = True, False
+        self._error: ClusterError | None = None
         self._gradients, self._batches = gradients, batches
         self._state: dict[str, Any] = {}  # the state that waits for its step
         self._target = 0
-        self._is_checkpoint = self._has_printed = False
+        self._is_checkpoint = self._has_printed = self._has_skipped = False
         self._start: list[float] = []
         self._began_at = time.time()  # of the run, also across restarts
 
@@ -65,6 +78,31 @@ class CatchUp:
         """Record the initial weights. Call this before the first step."""
         trained = [each for each in parameters_of(optimizer) if each.grad is not None][-NUM_PARAMETERS:]
         self._start = [float(each.detach().flatten()[:NUM_VALUES].abs().sum(dtype=torch.float32)) for each in trained]
+
+    def count(self, num_sums: int) -> None:
+        """Record that all-reduce number `num_sums` begins. Raises ClusterError."""
+        self.metrics.move_to(num_sums)
+        self._num_sums = num_sums
+        if self._error is not None:  # also if the script has caught it in its evaluation
+            raise self._error
+
+    def _on_mismatch(self, reason: str) -> None:
+        """Handle a skipped evaluation that would get wrong results. Raises ClusterError."""
+        if self._num_sums >= self._target:
+            return  # the script has the right weights for this step
+        sentence = NO_METRICS.format(reason)
+        if not self._is_checkpoint:
+            print_warning(f"{sentence}. {OWN_COUNT}")
+            self.num_uncounted += self._target - self._num_sums
+            self._target, self._can_skip, self.is_aligned = 0, False, False
+            self.metrics.end_replay()
+            self._batches.end_skip(has_arrived=False)
+        elif not self.accepts_changes:
+            self._error = ClusterError(f"{sentence}. {TO_RESUME}", ExitCode.INCOMPLETE)
+            raise self._error
+        elif not self._has_warned:
+            self._has_warned = True
+            print_warning(sentence)
 
     def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.
@@ -76,6 +114,8 @@ class CatchUp:
             "ends_step": ends_step,
             "data": self._batches.position(),
             "random": [self._batches.own_seed, random_state(self._gradients.accelerators())],
+            "metrics": self.metrics.state(),
+            "variables": scores_and_copies(self._gradients.optimizers),
             "start": self._start,
             "began_at": self._began_at,
         }
@@ -87,7 +127,7 @@ class CatchUp:
     def failure(self, num_sums: int) -> ClusterError | None:
         """Return the error for a script that ends now, if it has not reached the step of its state."""
         if self.is_skipping and num_sums < self._target:
-            return ClusterError(ENDED_EARLY.format(num_sums, self._target), ExitCode.CONFIG)
+            return self._error or ClusterError(ENDED_EARLY.format(num_sums, self._target), ExitCode.CONFIG)
         return None
 
     def begin(self, state: dict[str, Any], num_sums: int, *, is_checkpoint: bool, is_final: bool) -> None:
@@ -98,8 +138,10 @@ class CatchUp:
         if is_checkpoint and not has_same_start:
             reason = "begins with other weights, perhaps from a checkpoint of its own"
             raise ClusterError(OTHER_TRAINING.format(reason), ExitCode.CONFIG)
-        self.is_aligned = not is_final and (has_same_start or state["steps"] == num_sums)
+        self.is_aligned = not is_final and ((has_same_start and self._can_skip) or state["steps"] == num_sums)
         self._state, self._target, self._is_checkpoint = state, state["steps"] if self.is_aligned else 0, is_checkpoint
+        self.num_uncounted = state["counts"][0] - (self._target if self.is_aligned else num_sums)
+        self._has_skipped = self._target > num_sums
         self.files.began_at = self._began_at = min(self._began_at, state["began_at"])
         if state["steps"] > num_sums and not (is_final or self._has_printed):
             self._has_printed = True
@@ -109,10 +151,12 @@ class CatchUp:
             self._batches.skip_to(state["data"], num_samples=2 if is_checkpoint else 1)
             with suppress(StateError):  # the script may create further optimizers before that step
                 self._gradients.restore_weights(state["groups"])
+            self.metrics.replay(state["metrics"])
 
     def cancel(self) -> None:
         """Stop skipping, because the training is complete."""
         self._state = {}
+        self.metrics.end_replay()
         self._batches.end_skip(has_arrived=False)
 
     def load_before_sum(self, num_sums: int) -> bool:
@@ -131,6 +175,9 @@ class CatchUp:
     def _load(self, *, has_arrived: bool) -> None:
         """has_arrived: whether the script is exactly where the state was saved. Raises ClusterError."""
         state, self._state, batches = self._state, {}, self._batches
+        self.metrics.end_replay()
+        if self._has_skipped and self.is_aligned:
+            restore_variables(state["variables"])
         try:
             self._gradients.restore(state["groups"])
         except StateError as error:

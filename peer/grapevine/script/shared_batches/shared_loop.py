@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import os
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -46,8 +47,10 @@ from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.loader.batches import Batches, TrainingComplete
 from grapevine.script.shared_batches.catch_up import CatchUp
 from grapevine.script.shared_batches.checkpoints import CheckpointSender
+from grapevine.script.shared_batches.metrics import Metrics
 from grapevine.script.state.heap import instances_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
+from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.step_gradients.agreement import Agreement
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice, print_warning
@@ -107,7 +110,7 @@ class SplitLoop:
         self._alone = Alone()
         self._report_at = 0.0  # while it skips steps
         self._num_late = 0
-        self._num_uncounted = 0  # steps in a copied state that the script has neither made nor skipped
+        self._thread: int | None = None  # the one that trains
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
@@ -144,6 +147,10 @@ class SplitLoop:
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
         self._patches.enter_context(self.catch_up.files.active())
+        self._patches.enter_context(seen_reads(self._metrics))
+
+    def _metrics(self) -> Metrics | None:
+        return self.catch_up.metrics if threading.get_ident() == self._thread and os.getpid() == self._pid else None
 
     # for the user
 
@@ -268,6 +275,7 @@ class SplitLoop:
         if not self.gradients.is_in_step:
             self._load_if_due()
         self._num_sums += 1
+        self.catch_up.count(self._num_sums)
         if self._is_stale:
             contribution = contribution._replace(weight=0.0, present=0)
         if self.catch_up.is_skipping:
@@ -284,6 +292,7 @@ class SplitLoop:
         return self._skip(contribution) if self.catch_up.is_skipping else total
 
     def _before_first_sum(self) -> None:
+        self._thread = threading.get_ident()
         self.on_first_step()
         if self.gradients.summing is not None:
             self.catch_up.record_start(self.gradients.summing)
@@ -329,7 +338,9 @@ class SplitLoop:
     def _add_alone(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
         is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
-        self._num_sums += is_alone
+        if is_alone:
+            self._num_sums += 1
+            self.catch_up.count(self._num_sums)
         if is_alone and not self.gradients.is_in_step:
             # A machine that has left can have parts of batches that were fetched in advance.
             self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
@@ -441,7 +452,7 @@ class SplitLoop:
     @property
     def _num_run_steps(self) -> int:
         """How many steps the weights contain."""
-        return self._num_sums + self._num_uncounted
+        return self._num_sums + self.catch_up.num_uncounted
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self.catch_up.is_skipping or not self.gradients.is_between_steps:
@@ -494,7 +505,6 @@ class SplitLoop:
         self._use(message.share._replace(delay=0))
         self.catch_up.begin(state, self._num_sums, is_checkpoint=message.is_checkpoint, is_final=message.is_final)
         num_steps, num_missing = state["counts"]
-        self._num_uncounted = num_steps - (state["steps"] if self.catch_up.is_aligned else self._num_sums)
         if not message.is_checkpoint:
             # The final state replaces the steps that this loop has made after the end.
             self.pace.num_missing = num_missing if message.is_final else max(self.pace.num_missing, num_missing)

@@ -9,7 +9,7 @@ import re
 import sys
 import weakref
 from collections import deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import accumulate, islice
 from types import FrameType, FunctionType, ModuleType
@@ -45,9 +45,20 @@ def small_tensors(paths: Container[str] | None = None) -> dict[str, Tensor]:
         paths: Follow exactly these paths. By default, the search follows the first path to each object. Which one that is depends on
             the order of a function's variables, and so on the version of Python.
     """
+    found, room = dict[str, Tensor](), TOTAL_BYTES
+    for path, tensor, _ in reachable_tensors(paths, SMALL_BYTES):
+        if tensor.nbytes <= room:
+            found[path], room = tensor, room - tensor.nbytes
+    return found
+
+
+def reachable_tensors(
+    paths: Container[str] | None = None, max_bytes: int = sys.maxsize
+) -> Iterator[tuple[str, Tensor, Any]]:
+    """Yield (path, tensor, the object that contains it) for the tensors up to a size. See `small_tensors`."""
     scope = join_scope()
-    found, seen, queue = dict[str, Tensor](), set[int](), deque(roots := _roots())
-    room, num_left = TOTAL_BYTES, MAX_REFERENCES + len(roots)
+    seen, queue = set[int](), deque(roots := _roots())
+    num_left = MAX_REFERENCES + len(roots)
     while queue and num_left > 0:
         path, owner = queue.popleft()
         for name, value in list(islice(_items(owner), MAX_ITEMS)):
@@ -55,14 +66,13 @@ def small_tensors(paths: Container[str] | None = None) -> dict[str, Tensor]:
             if paths is not None and f"{path}/{_text(name)}" not in paths:
                 continue
             if type(value) is Tensor:
-                if not value.is_nested and can_travel(value) and value.nbytes <= min(SMALL_BYTES, room):
+                if not value.is_nested and can_travel(value) and value.nbytes <= max_bytes:
                     if scope is not None and (scope.is_in_module(value) or not scope.is_written(value)):
                         continue
-                    found[f"{path}/{_text(name)}"], room = value, room - value.nbytes
+                    yield f"{path}/{_text(name)}", value, owner
             elif not issubclass(type(value), _SKIPPED) and (paths is not None or id(value) not in seen):
                 seen.add(id(value))
                 queue.append((f"{path}/{_text(name)}", value))
-    return found
 
 
 class Variables:

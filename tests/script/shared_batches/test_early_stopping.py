@@ -1,0 +1,80 @@
+"""Tests that a script that skips steps decides as the undisturbed run about early stopping and its best model."""
+
+from __future__ import annotations
+
+import re
+import time
+from pathlib import Path
+
+import pytest
+import torch
+
+from grapevine.script.loader.position import Phase
+from grapevine.script.shared_batches import metrics
+from grapevine.script.state.read_hooks import seen_reads
+from tests.ports import free_address
+from tests.script.machines import PATIENCE_SECONDS, Start, machines
+from tests.script.shared_batches.test_resume import QUIET, SAVING, saved_steps
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SCRIPT = str(Path(__file__).parents[1] / "scripts" / "early_stopping.py")
+
+
+def results(output: str) -> list[str]:
+    return re.findall("^result .*", output, re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    with machines(tmp_path_factory.mktemp("plain")) as machine:
+        return results(machine(SCRIPT, SCORE="tensor").finish())
+
+
+@pytest.mark.parametrize("score", ["tensor", "numpy", "boxes"])
+def test_a_resumed_run_decides_as_before_or_fails(score: str, machine: Start, tmp_path: Path, plain: list[str]) -> None:
+    run, deadline = machine(*SAVING, SCRIPT, SCORE=score, GO="never"), time.monotonic() + PATIENCE_SECONDS
+    while saved_steps(tmp_path) < 52:
+        assert run.is_running, run.output
+        assert time.monotonic() < deadline, run.output
+        time.sleep(0.05)
+    run.kill()
+    if score == "boxes":
+        assert "another number of values" in machine(*SAVING, SCRIPT, SCORE=score).finish(9)
+    output = machine(*SAVING, *["--resume-changed"] * (score == "boxes"), SCRIPT, SCORE=score).finish()
+    assert "skips the steps before it" in output
+    assert results(output) == plain, output
+
+
+@pytest.mark.parametrize("score", ["tensor", "boxes"])
+def test_a_killed_peer_trains_on_after_a_restart(score: str, machine: Start, tmp_path: Path, plain: list[str]) -> None:
+    words, ready, go = (*QUIET, "--join", free_address(), "--min-peers", "2", SCRIPT), tmp_path / "a", tmp_path / "b"
+    (folder := tmp_path / "second").mkdir()
+    first = machine(*words, SCORE=score, READY=str(ready), GO=str(go))
+    first.wait_for("started a cluster")
+    second = machine(*words, folder=folder, SCORE=score)
+    second.wait_for("^step 52 ")
+    second.kill()
+    second = machine(*words, folder=folder, SCORE=score)
+    second.wait_for("^step 2 ")
+    ready.touch()
+    second.wait_for("has [2-7] samples")
+    go.touch()
+    output = second.finish()
+    first.finish()
+    if score == "boxes":
+        assert "keeps its own count of epochs" in output
+    else:
+        # The step in which the peer was lost lacks its samples, so later scores can differ from plain `python`.
+        assert results(output) == results(first.output), output
+        assert (len(results(output)), results(output)[-1]) == (len(plain), plain[-1])
+
+
+def test_a_full_log_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics, "MAX_BYTES", 100)
+    reasons: list[str] = []
+    run, late = (metrics.Metrics(lambda: Phase.EVALUATION, reasons.append) for _ in range(2))
+    with seen_reads(lambda: run):
+        torch.zeros(100).numpy()
+    late.replay(run.state())
+    assert "more than" in reasons[0]
