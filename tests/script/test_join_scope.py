@@ -14,6 +14,7 @@ from torch import nn
 import grapevine
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_batches.best_model import scores_and_copies
 from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
 from grapevine.script.state import training_state
 from grapevine.script.state.model_buffers import ModelBuffers
@@ -52,6 +53,7 @@ def test_no_state_contains_unrelated_tensors() -> None:
         assert exported(model.parameters(), 1)["names"].keys() == model.state_dict().keys()
         for state in (
             variables,
+            scores_and_copies([optimizer]),
             read_state(Training([optimizer], [model], []), is_final=False),
             training_state.read_state([optimizer], [], ModelBuffers()),
         ):

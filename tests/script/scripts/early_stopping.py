@@ -20,6 +20,8 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1)
 best: Any = float("inf")
 step = num_bad = 0
+# Lightning also avoids the names of existing files.
+path = Path("best-v1.pt" if os.environ["SCORE"] == "numpy" and Path("best.pt").exists() else "best.pt")
 for epoch in range(20):
     model.train()
     for (x,) in loader:
@@ -43,11 +45,11 @@ for epoch in range(20):
     scheduler.step(score)
     if score < best:
         best, num_bad, best_state = score, 0, copy.deepcopy(model.state_dict())
-        Path("best.pt").unlink(missing_ok=True)
-        torch.save(best_state, "best.pt")
+        path.unlink(missing_ok=True)
+        torch.save(best_state, path)
     else:
         num_bad += 1
     print(f"result {epoch}: {score:.3f}, best {best:.3f}, {num_bad} bad, lr {scheduler.get_last_lr()}")
     if num_bad == 5:
         break
-print(f"result in memory: {best_state['bias'].item():.3f}, on disk: {torch.load('best.pt')['bias'].item():.3f}")
+print(f"result in memory: {best_state['bias'].item():.3f}, on disk: {torch.load(path)['bias'].item():.3f}")

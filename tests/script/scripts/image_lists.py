@@ -50,7 +50,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters())
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.03, total_steps=80)
     cycled = itertools.cycle(loader) if setting("CYCLE") else None
-    step, best = 0, float("inf")
+    step, best = 0, ""
     for epoch in range(setting("EPOCHS", 8)):
         if epoch == 2:
             optimizer = torch.optim.AdamW(model.parameters())
@@ -68,8 +68,8 @@ def main() -> None:
             step += 1
             print(f"step {step} has {len(x)} samples", flush=True)
             pause(step)
-        # Skipped epochs do not improve, so they lack this evaluation and its random number.
-        if epoch < 3 and (score := -float(next(model.parameters()).detach().abs().sum())) != best:
+        # A text is not restored in skipped epochs, so they lack this evaluation and its random number.
+        if epoch < 3 and (score := str(next(model.parameters()))) != best:
             best = score
             with torch.no_grad():
                 list(DataLoader(torch.utils.data.TensorDataset(torch.zeros(2))))

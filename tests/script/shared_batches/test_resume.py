@@ -74,6 +74,7 @@ def test_a_run_resumes_with_more_peers_and_exports_its_weights(machine: Start, f
     assert "skips the steps before it" in output
     assert weights(output) == plain, output
     assert (folder / "epoch-1.pt").read_bytes() == earlier
+    assert "weights of other steps: epoch-0.pt" in output
     assert "step 80" in machine("grapevine", "export", "saved", "--save", "new.safetensors").finish()
     for exported, saved in (("old.safetensors", "epoch-0.pt"), ("new.safetensors", "model.pt")):
         torch.testing.assert_close(load_file(folder / exported), dict(torch.load(folder / saved)), rtol=0, atol=0)
@@ -143,7 +144,7 @@ def test_a_late_peer_continues_at_the_step_of_the_cluster(machine: Start, tmp_pa
     for output in (late.finish(), first.finish()):
         assert re.findall(r"^step (\d+)", output, re.MULTILINE) == [*map(str, range(1, 81))]
         assert weights(output) == plain, output
-        assert "warning" not in output
+        assert not re.search("warning: (?!these files)", output)
 
 
 def test_a_peer_that_still_skips_at_the_end_gets_the_final_model(machine: Start, tmp_path: Path, plain: object) -> None:

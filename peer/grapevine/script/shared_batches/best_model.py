@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import wraps
 from itertools import accumulate
+from pathlib import Path
 from typing import Any, Final
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.script.devices.transfers import overwrite
-from grapevine.script.file_access.functions import DELETE, is_binary, replaced
+from grapevine.script.file_access.earlier_files import EarlierFiles
+from grapevine.script.file_access.functions import DELETE, SAVE_ARGUMENTS, by_position, is_binary, replaced
 from grapevine.script.file_access.kept_files import KeptFiles
+from grapevine.script.file_access.redirection import absolute_path
+from grapevine.script.file_access.stale_weights import MAX_NAMED
 from grapevine.script.patching import Method
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.variables import reachable_tensors
@@ -22,9 +27,9 @@ from grapevine.system.own_process import print_warning
 
 #: A score can be an element of a tensor with this many metrics.
 MAX_SCORES: Final = 16
-LATER_WEIGHTS: Final = (
-    "models that the script saves to new files in skipped steps have the weights of a later step. If the best model is from a skipped "
-    "step, use the file that the run wrote at that time"
+OTHER_WEIGHTS: Final = (
+    "these files belong to skipped steps, but come from the weights of other steps: {}. "
+    "Take them from a peer that made those steps"
 )
 
 
@@ -58,24 +63,88 @@ def _is_score(tensor: Tensor) -> bool:
 
 
 class ModelFiles(KeptFiles):
-    """Also protects earlier files from a script that deletes all but its newest checkpoints, and warns about new ones."""
+    """Also protects earlier files from deletion, and copies them if the script now chooses other names, as Lightning does.
 
-    _has_warned = False
+    Args:
+        is_skipping: Returns whether the script is at a step that the run has made earlier.
+        step: Returns the number of this step.
+    """
+
+    def __init__(self, is_skipping: Callable[[], bool], step: Callable[[], int]) -> None:
+        super().__init__(is_skipping)
+        self._earlier, self._step = EarlierFiles(step), step
 
     @contextmanager
     def active(self) -> Iterator[None]:
         with super().active(), replaced({DELETE: self._delete}):
             yield
 
+    def describe(self) -> dict[str, tuple[str, int]]:
+        """Return which files the script has written after which steps."""
+        return self._earlier.describe(())
+
+    def repair(self, described: Mapping[str, tuple[str, int]], steps: range) -> None:
+        """Replace the files of these skipped steps by those of the run, or else warn. Call this while the script still skips."""
+        self._earlier.expect(described)
+        wrong = []
+        for name, _ in self.describe().values():
+            if self._earlier.call_of(path := absolute_path(name)) in steps and not self._repair(path):
+                wrong.append(name)
+        if wrong:
+            more = f" and {len(wrong) - MAX_NAMED} more" if len(wrong) > MAX_NAMED else ""
+            print_warning(OTHER_WEIGHTS.format(", ".join(wrong[-MAX_NAMED:]) + more))
+
+    def _repair(self, path: Path) -> bool:
+        if self._keeps(path):
+            return path not in self._earlier.outdated
+        if not is_binary(path):
+            return True
+        if (earlier := self._earlier.counterpart(path)) is not None and self._keeps(earlier):
+            with (
+                suppress(OSError),
+                earlier.open("rb") as old,
+                path.open("r+b") as new,
+            ):  # "wb" would count as a new file
+                shutil.copyfileobj(old, new)
+                new.truncate()
+                return True
+        return False
+
+    def _see_write(self, path: Any) -> None:
+        if self._step() and self.is_result(path):
+            self._earlier.see_write(absolute_path(path))
+
     def write(self, save: Method) -> Method:
+        guarded = super().write(save)
+
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
-            if self._is_skipping() and not self._has_warned:
-                self._has_warned = True
-                print_warning(LATER_WEIGHTS)
-            return save(content, target, *args, **options)
+            self._see_write(target)
+            return guarded(content, target, *args, **options)
 
-        return super().write(new)
+        return by_position(new, *SAVE_ARGUMENTS)
+
+    def open(self, old: Method) -> Method:
+        guarded = super().open(old)
+
+        @wraps(old)
+        def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+            if {*mode} >= {*"wb"} and options.get("opener") is None:
+                self._see_write(file)
+            return guarded(file, mode, *args, **options)
+
+        return new
+
+    def change(self, old: Method) -> Method:
+        guarded = super().change(old)
+
+        @wraps(old)
+        def new(source: Any, target: Any, **options: Any) -> None:
+            if self._step() and not options and self.is_result(target):
+                self._earlier.see_move(absolute_path(source), absolute_path(target))
+            guarded(source, target, **options)
+
+        return by_position(new, "src", "dst")
 
     def _delete(self, delete: Method) -> Method:
         @wraps(delete)

@@ -60,7 +60,9 @@ class CatchUp:
     """
 
     def __init__(self, gradients: Gradients, batches: Batches) -> None:
-        self.files = ModelFiles(lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)))
+        self.files = ModelFiles(
+            lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)), lambda: self._num_sums
+        )
         self.has_common_start = self.expects_checkpoint = self.accepts_changes = False
         self.is_aligned = True
         self.metrics = Metrics(lambda: batches.phase, self._on_mismatch)
@@ -70,7 +72,8 @@ class CatchUp:
         self._gradients, self._batches = gradients, batches
         self._state: dict[str, Any] = {}  # the state that waits for its step
         self._target = 0
-        self._is_checkpoint = self._has_printed = self._has_skipped = False
+        self._is_checkpoint = self._has_printed = False
+        self._skipped = range(0)
         self._start: list[float] = []
         self._began_at = time.time()  # of the run, also across restarts
 
@@ -114,6 +117,7 @@ class CatchUp:
             "ends_step": ends_step,
             "data": self._batches.position(),
             "random": [self._batches.own_seed, random_state(self._gradients.accelerators())],
+            "files": self.files.describe(),
             "metrics": self.metrics.state(),
             "variables": scores_and_copies(self._gradients.optimizers),
             "start": self._start,
@@ -141,7 +145,7 @@ class CatchUp:
         self.is_aligned = not is_final and ((has_same_start and self._can_skip) or state["steps"] == num_sums)
         self._state, self._target, self._is_checkpoint = state, state["steps"] if self.is_aligned else 0, is_checkpoint
         self.num_uncounted = state["counts"][0] - (self._target if self.is_aligned else num_sums)
-        self._has_skipped = self._target > num_sums
+        self._skipped = range(num_sums, self._target)
         self.files.began_at = self._began_at = min(self._began_at, state["began_at"])
         if state["steps"] > num_sums and not (is_final or self._has_printed):
             self._has_printed = True
@@ -155,9 +159,14 @@ class CatchUp:
 
     def cancel(self) -> None:
         """Stop skipping, because the training is complete."""
+        self._end_skip()
+        self._batches.end_skip(has_arrived=False)
+
+    def _end_skip(self) -> None:
+        if self._skipped:
+            self.files.repair(self._state["files"], self._skipped)
         self._state = {}
         self.metrics.end_replay()
-        self._batches.end_skip(has_arrived=False)
 
     def load_before_sum(self, num_sums: int) -> bool:
         """Load the state if the script has completed its step, after `num_sums` all-reduces. Return whether it was loaded."""
@@ -174,9 +183,9 @@ class CatchUp:
 
     def _load(self, *, has_arrived: bool) -> None:
         """has_arrived: whether the script is exactly where the state was saved. Raises ClusterError."""
-        state, self._state, batches = self._state, {}, self._batches
-        self.metrics.end_replay()
-        if self._has_skipped and self.is_aligned:
+        state, batches = self._state, self._batches
+        self._end_skip()
+        if self._skipped and self.is_aligned:
             restore_variables(state["variables"])
         try:
             self._gradients.restore(state["groups"])

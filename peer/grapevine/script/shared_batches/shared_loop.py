@@ -51,6 +51,7 @@ from grapevine.script.shared_batches.metrics import Metrics
 from grapevine.script.state.heap import instances_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.state.read_hooks import seen_reads
+from grapevine.script.state.scope import join_scope
 from grapevine.script.step_gradients.agreement import Agreement
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice, print_warning
@@ -143,6 +144,8 @@ class SplitLoop:
         """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
         if instances_of(NormBase):
             self.batches.min_samples = 2
+        if (scope := join_scope()) is not None:  # so that older tensors stay out of the state
+            self._patches.enter_context(scope.tracking_followers())
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
@@ -294,6 +297,8 @@ class SplitLoop:
     def _before_first_sum(self) -> None:
         self._thread = threading.get_ident()
         self.on_first_step()
+        if (scope := join_scope()) is not None:
+            scope.record_tensors()
         if self.gradients.summing is not None:
             self.catch_up.record_start(self.gradients.summing)
         if self._checkpoints is not None:

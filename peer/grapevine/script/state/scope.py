@@ -90,7 +90,7 @@ class JoinScope:
 
     @contextmanager
     def tracking_followers(self) -> Iterator[None]:
-        """Notice followers inside a `with` block. Only shared calls need them, because a fast-forward updates them from old weights."""
+        """Notice followers inside a `with` block. A peer that catches up needs them, because it updates them from wrong weights."""
         self._record_modules(all_modules(), are_older=True)
         self.record_tensors()
         try:
