@@ -43,7 +43,8 @@ from grapevine.protocols.shared_calls.replica import Replica
 from grapevine.protocols.shared_calls.routes import role_of
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.exchanges import Exchanges, Needless
-from grapevine.script.shared_calls.recovery import fast_forward, variables
+from grapevine.script.shared_calls.recovery import fast_forward
+from grapevine.script.state import variables
 from tests.protocols.shared_calls.script import ROWS, Job, Script, read_state, restore_state
 
 #: An all-reduce fails after so many seconds.

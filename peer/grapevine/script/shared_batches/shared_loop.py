@@ -292,7 +292,8 @@ class SplitLoop:
         if not self._has_begun or not self.is_connected:
             return own
         total = self._exchange(vector, contribution, computed) or own
-        return self._skip(contribution) if self.catch_up.is_skipping else total
+        is_behind: bool = self.catch_up.is_skipping  # the reply may have been a later state
+        return self._skip(contribution) if is_behind else total
 
     def _before_first_sum(self) -> None:
         self._thread = threading.get_ident()

@@ -20,6 +20,7 @@ from torch.nn import functional
 from grapevine.script.shared_calls.loading.dataset_state import DatasetState
 from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, Outline, Unsupported, decode
 from grapevine.script.shared_calls.loading.placeholder import Placeholder, mark, tracked_constructors
+from grapevine.script.shared_calls.loading.skipping import LoaderHistory
 
 
 class Pair(NamedTuple):
@@ -101,6 +102,16 @@ def test_a_growing_cache_is_named() -> None:
     assert state.changes_since(before) == ({}, "dataset.inner.cache")
 
 
+@pytest.mark.parametrize(
+    ("seconds", "is_slow"), [([0.003] * 3, True), ([0.4, 0, 0, 0] * 3, True), ([0.1, *[0] * 99] * 50, False)]
+)
+def test_only_loaders_that_cost_time_are_logged(seconds: list[float], is_slow: bool) -> None:
+    history = LoaderHistory("", "", 0)
+    for each in seconds:
+        history.add(each)
+    assert history.is_slow == is_slow
+
+
 class Origin:
     num_uses = 0
 
@@ -160,7 +171,7 @@ def test_shapes_and_scalars_are_ordinary(x: Any) -> None:
         lambda x: torch.add(x, 1, out=torch.empty(4, 10_000)),
         lambda x: torch.ones(4)[x[:, 0] > 0],
         lambda x: x.nonzero(),
-        lambda x: x.numpy(),
+        lambda x: x.repeat(10, 1).numpy(),
         lambda x: numpy.asarray(x[0]),
         lambda x: torch.save(x, io.BytesIO()),
     ],

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from grapevine.script.patching import Method, patched
+from grapevine.script.shared_calls.tensors.packing import EVALUATION_BYTES
 from grapevine.script.state.read_hooks import FUNCTIONS, METHODS
 from grapevine.script.state.variables import SMALL_BYTES
 
@@ -86,7 +87,7 @@ class Placeholder(Tensor):
             origin.reject("the script computes a shape from the values of its batches")
         if name in ("__setitem__", "__set__"):
             results = inputs[:1]
-        elif not results and name != "backward" and (name not in _LOGGED_READS or inputs[0].nbytes > SMALL_BYTES):
+        elif not results and name != "backward" and (name not in _LOGGED_READS or inputs[0].nbytes > EVALUATION_BYTES):
             origin.reject(f"the script reads its batches with {name}()")
         for each in results:
             if not each.dim():

@@ -33,6 +33,8 @@ from grapevine.system.own_process import print_notice
 #: A loader is logged from the time when this many batches in a row have each taken longer than this.
 NUM_SLOW: Final = 3
 SLOW_SECONDS: Final = 0.002
+#: A loader that works in bursts is logged once it has exceeded that rate by this many seconds in total.
+BURST_SECONDS: Final = 1.0
 #: Skipping begins only at a distance of more than this many training forward passes.
 MIN_DISTANCE: Final = 16
 #: The number of skipped batches grows by this factor between two checks.
@@ -66,6 +68,7 @@ class LoaderHistory:
     classes: dict[str, type] | None = None
     max_age: int = 0
     seconds: float = 0.0
+    excess_seconds: float = 0.0
     num_slow: int = 0
     num_skipped: int = 0
     num_unskipped: int = 0
@@ -75,7 +78,7 @@ class LoaderHistory:
 
     @property
     def is_slow(self) -> bool:
-        return self.num_slow >= NUM_SLOW
+        return self.num_slow >= NUM_SLOW or self.excess_seconds > BURST_SECONDS
 
     @property
     def margin(self) -> int:
@@ -86,6 +89,7 @@ class LoaderHistory:
         self.seconds += seconds / max(self.num_workers, 1)
         if not self.is_slow:
             self.num_slow = self.num_slow + 1 if seconds > SLOW_SECONDS else 0
+            self.excess_seconds = max(self.excess_seconds + seconds - SLOW_SECONDS, 0.0)
 
 
 class Skipping:
