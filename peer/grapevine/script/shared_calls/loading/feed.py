@@ -246,7 +246,11 @@ class BatchFeed:
 
     def _is_described(self, skipping: Skipping | None) -> bool:
         """Return whether a batch may be logged, or compared with the log."""
-        return skipping is not None and skipping.has_log and (self._history.num_slow > 0 or skipping.is_behind)
+        history = self._history
+        may_be_slow = history.is_slow or history.num_slow > 0 or not history.seconds
+        if skipping is None:  # the script may get this batch after its first step
+            return may_be_slow
+        return skipping.has_log and (may_be_slow or skipping.is_behind)
 
 
 def _plain(indices: Any) -> Any:
