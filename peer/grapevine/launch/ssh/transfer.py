@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from grapevine.checkpoints.script_checkpoints import LOG_SUFFIX
 from grapevine.launch.ssh.messages import Part
 
 PART_BYTES: Final = 1 << 18
 #: A smaller file is sent also while it grows, as a log does. A larger one is sent when it is complete.
 SMALL_BYTES: Final = 1 << 20
+#: That of script_checkpoints.py, which the installer can't import: it runs this module on hosts without Grapevine.
+LOG_SUFFIX: Final = ".ckptlog"
 #: The log comes first, so that an interrupted transfer leaves no checkpoint without it.
 CHECKPOINTS: Final = (f"script-*{LOG_SUFFIX}", "script-*.ckpt")
 
