@@ -45,7 +45,8 @@ def test_each_script_gets_each_signal_once_and_trains_on(tmp_path: Path) -> None
         options = ["--local", "2", "--min-peers", "2", "--log-dir", "../logs"]
         script = [TRAIN, "--epochs", "3", "--warned", "--until", str(tmp_path / "go")]
         run = machine(sys.executable, "-m", "grapevine", "run", *options, *script, folder=project)
-        wait_until(lambda: all(log.exists() and "progress 9" in log.read_text() for log in logs), lambda: run.output)
+        # The second process has its handlers by then. It may be idle at any earlier step, because this model is not worth sharding.
+        wait_until(lambda: logs[0].exists() and "progress 9" in logs[0].read_text(), lambda: run.output)
         senders: list[Callable[[int, int], None]] = [os.kill, os.killpg, os.kill]
         for send in senders:
             for sign in (signal.SIGUSR1, signal.SIGUSR2):

@@ -24,6 +24,7 @@ SOURCE, ROOT = MODULE.parents[1], Path(__file__).parents[2]
 OF_OTHERS = {
     *("_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_instances", "_target", "_args", "_fd"),
     *("_processes", "_result_queue", "_writer", "_forkserver", "_forkserver_pid", "_stop", "_resource_tracker"),
+    "_StringGlobber",
 }
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 #: The private names that torch is known to have.

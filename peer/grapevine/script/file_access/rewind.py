@@ -102,9 +102,8 @@ class FileRewind:
             functions.LINK: partial(self._wrap, self._link, ("src", "dst"), at=1),
             functions.MAKE_FOLDER: partial(self._wrap, self._make_folder, ("path",)),
         }
-        globber: Any = getattr(
-            glob, "_StringGlobber", None
-        )  # `Path.glob` of Python 3.13 binds these functions at import
+        # `Path.glob` of Python 3.13 binds these functions at import.
+        globber: Any = getattr(glob, "_StringGlobber", None)
         if all(inspect.isbuiltin(getattr(globber, name, None)) for name in ("scandir", "lstat")):
             wrappers[((globber, "scandir"),)] = lambda old: staticmethod(self._wrap(self._list, (), old))
             wrappers[((globber, "lstat"),)] = lambda old: staticmethod(self._wrap(self._inspect, (), old))
