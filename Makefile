@@ -37,13 +37,13 @@ unit-fast: $(VENV)/test-ready
 CLUSTERS := tests/launch
 TRACKERS := tests/script/test_trackers.py
 
-# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 10 minutes. Installs the frameworks.
+# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 20 minutes. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file, and ONLY=WORD those with this word in their name
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
 	$(BIN)/pytest -n 3 -m scripts --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
 
-# `grapevine run` through ssh and under Slurm, in network namespaces: about 6 minutes. It needs root.
+# `grapevine run` through ssh and under Slurm, in network namespaces: about 10 minutes. It needs root.
 # ONLY=WORD runs only the tests with this word in their name
 test-clusters: $(VENV)/test-ready
 	$(BIN)/pytest -n 2 -m scripts $(CLUSTERS) -k '$(ONLY)'

@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"  # with all long tests
 
 permissions:
   contents: read
@@ -15,7 +17,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,4 +34,4 @@ jobs:
             --volume "$GITHUB_WORKSPACE:/checkout:ro" \
             --volume "$RUNNER_TEMP/tools/bin/actionlint:/usr/local/bin/actionlint:ro" \
             --env CI --env PIP_NO_CACHE_DIR=1 --env PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu \
-            python:3.11-bookworm sh -c 'cp -r /checkout /srv/clone && /srv/clone/.ci/run'
+            python:3.11-bookworm sh -c 'cp -r /checkout /srv/clone && /srv/clone/.ci/run ${{ github.event_name == 'schedule' && '--all' || '' }}'
