@@ -654,3 +654,13 @@ def test_no_peer_waits_for_one_that_computes_nothing() -> None:
     late.receive_closed(0, Closed(1, 0), 1.0)
     assert late.decide(True, 6.0)[0] is CloseReason.TIMEOUT
     assert list(late.suspects) == [2]
+
+
+def test_a_peer_that_jumps_ahead_knows_who_has_closed_its_new_round() -> None:
+    cluster = Cluster(FixedSchedule(build("ring", 3)))
+    for peer in cluster.peers:
+        peer.round = 100
+        peer.open(0.0)
+        peer.decide(True, 0.0)
+        cluster.deliver()
+    assert [peer.decide(True, 0.0)[0] for peer in cluster.peers] == [CloseReason.BARRIER] * 3

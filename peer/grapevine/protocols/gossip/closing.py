@@ -237,6 +237,7 @@ class ClosedRounds:
         self.furthest = -1
         self._window = window
         self.newest: dict[int, int] = {}
+        self._beyond: dict[int, int] = {}  # the last round of each peer that was beyond the window
         self._firsts: list[tuple[int, int]] = []  # (round, first peer known to have closed it), in ascending order
 
     def record(self, origin: int, round: int, own_round: int) -> tuple[bool, str]:
@@ -245,6 +246,8 @@ class ClosedRounds:
         The kinds are `known` (nothing new), `stale` (before `own_round`), `future` (beyond the window) and `new`."""
         furthest = own_round + self._window
         accepted = round if round < furthest else furthest
+        if accepted < round:
+            self._beyond[origin] = max(round, self._beyond.get(origin, -1))
         before = self.newest.get(origin, -1)
         if accepted <= before:
             return False, "future" if accepted < round else "known"
@@ -255,6 +258,12 @@ class ClosedRounds:
         if round < own_round:
             return True, "stale"
         return True, "future" if accepted < round else "new"
+
+    def take_early(self, round: int) -> list[int]:
+        """Return the peers that reported this round while it was still beyond the window."""
+        origins = [origin for origin, reported in self._beyond.items() if reported == round]
+        self._beyond = {origin: reported for origin, reported in self._beyond.items() if reported > round}
+        return origins
 
     def first(self, round: int) -> int | None:
         """Return the first other peer that is known to have closed this round, or None. Later calls must not use an earlier round."""
@@ -269,6 +278,7 @@ class ClosedRounds:
 
     def forget(self, origin: int) -> None:
         """Delete what is known about a peer whose slot a new process has taken, because that one may begin in an earlier round."""
+        self._beyond.pop(origin, None)
         if self.newest.pop(origin, None) is not None:
             self.furthest = max(self.newest.values(), default=-1)
             self._firsts = [(round, peer) for round, peer in self._firsts if peer != origin]

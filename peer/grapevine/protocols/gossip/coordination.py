@@ -124,6 +124,9 @@ class Coordination:
             self._graph = graph
             self._without_link.update(graph.neighbors(self.peer))
             self._update_links(now)
+        # After copying a state, this peer can jump to a round whose messages came too early. Nobody sends them again.
+        for origin in self.closed.take_early(self.round):
+            self._record_closed(Closed(origin, self.round), self.peer, now)
 
     def decide(self, own_done: bool | None, now: float) -> tuple[CloseReason | None, float]:
         """Return (the reason to end the round now or None, when the host must call this again at the latest). Send CLOSED if it is due.
