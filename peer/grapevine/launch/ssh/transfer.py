@@ -14,7 +14,7 @@ from grapevine.launch.ssh.messages import Part
 PART_BYTES: Final = 1 << 18
 #: A smaller file is sent also while it grows, as a log does. A larger one is sent when it is complete.
 SMALL_BYTES: Final = 1 << 20
-#: That of script_checkpoints.py, which the installer can't import: it runs this module on hosts without Grapevine.
+#: A copy of the constant of the checkpoints, because the installer runs this module on hosts without Grapevine.
 LOG_SUFFIX: Final = ".ckptlog"
 #: The log comes first, so that an interrupted transfer leaves no checkpoint without it.
 CHECKPOINTS: Final = (f"script-*{LOG_SUFFIX}", "script-*.ckpt")
