@@ -143,7 +143,8 @@ def _get_state(generator: Any) -> Any:
 
 def _set_state(generator: Any, state: Any) -> None:
     if isinstance(generator, torch.Generator):
-        generator.set_state(torch.frombuffer(bytearray(zlib.decompress(state)), dtype=torch.uint8))
+        data = zlib.decompressobj().decompress(state, len(generator.get_state()))  # it comes from another peer
+        generator.set_state(torch.frombuffer(bytearray(data), dtype=torch.uint8))
     elif generator is random or isinstance(generator, random.Random):
         version, words, gauss = state
         generator.setstate((version, tuple(array("I", words)), gauss))
