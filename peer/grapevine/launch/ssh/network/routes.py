@@ -46,6 +46,13 @@ class Routes:
                     callers.setdefault(Endpoint(address, listen), {name}).add(caller)
         self.endpoints[name], self.callers[name] = max(callers.items(), key=lambda item: len(item[1]))
 
+    def forget(self, name: str) -> None:
+        """Remove a lost host from the results, so that it does not count in the choice of the hub."""
+        del self.callers[name]
+        self.entrances.pop(name, None)
+        for callers in self.callers.values():
+            callers.discard(name)
+
     def endpoint(self, name: str, ready: Ready) -> Endpoint:
         """Return the endpoint of a host, which may be late or have a new address."""
         if name not in self.endpoints or self.endpoints[name].listen not in ready.addresses:

@@ -33,7 +33,7 @@ class Network:
         reasons = await asyncio.gather(*(self._open_tunnel(name, *each) for name, each in found.items()))
         for name, (connection, _) in found.items():
             if connection.closed.done():  # its probes say nothing about the network
-                del self.routes.callers[name]
+                self.routes.forget(name)
         self.hub, members = self.routes.choose_hub()
         self._needs_tunnels = self.hub is None and bool(members)
         if self._needs_tunnels:

@@ -1,0 +1,35 @@
+"""Tests that the survey, the ports and the tunnels of `--hosts` survive faults. They run without ssh."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from grapevine.launch.ssh.connection import Lost
+from grapevine.launch.ssh.messages import Ready
+from grapevine.launch.ssh.network import tunnels
+from grapevine.launch.ssh.network.survey import Network
+
+
+async def test_a_host_that_is_lost_during_the_survey_excludes_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the lost host c reaches a. So a is no hub, and b needs its tunnel."""
+
+    async def open_tunnel(_: object, name: str, agent: Any) -> str:
+        if name != "c":
+            return ""
+        agent.closed.set_result(Lost("lost"))
+        return "lost"
+
+    monkeypatch.setattr(tunnels.Tunnels, "open", open_tunnel)
+    monkeypatch.setattr(Network, "_probe", AsyncMock(return_value={"c": {"a:1": "a a:1"}}))
+    found: Any = {
+        name: (SimpleNamespace(closed=asyncio.Future()), Ready("", True, True, 0, [f"{name}:1"], "", token=name))
+        for name in "abc"
+    }
+    network = Network(Mock(), Mock())
+    assert await network.survey(found, expects_more=False) == {}
+    assert network.hub is None
