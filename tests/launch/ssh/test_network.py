@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import socket
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -11,8 +14,9 @@ import pytest
 
 from grapevine.launch.ssh.connection import Lost
 from grapevine.launch.ssh.messages import Ready
-from grapevine.launch.ssh.network import tunnels
+from grapevine.launch.ssh.network import ports, tunnels
 from grapevine.launch.ssh.network.survey import Network
+from tests.ports import free_address
 
 
 async def test_a_host_that_is_lost_during_the_survey_excludes_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,3 +37,18 @@ async def test_a_host_that_is_lost_during_the_survey_excludes_no_other(monkeypat
     network = Network(Mock(), Mock())
     assert await network.survey(found, expects_more=False) == {}
     assert network.hub is None
+
+
+def test_a_port_accepts_again_after_it_ran_out_of_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors, accept = [OSError(errno.EMFILE, "Too many open files")], socket.socket.accept
+
+    def fail_once(listener: socket.socket) -> Any:
+        if errors:
+            raise errors.pop()
+        return accept(listener)
+
+    monkeypatch.setattr(socket.socket, "accept", fail_once)
+    monkeypatch.setattr(ports, "own_addresses", lambda: ["127.0.0.1"])
+    with closing(ports.ProbedPorts()) as probed:
+        (address,) = probed.listen(int(free_address().rpartition(":")[2]))
+        assert ports.probe([address]) == [f"{probed.token} {address}"]

@@ -7,6 +7,7 @@ import secrets
 import socket
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -17,6 +18,8 @@ QUESTION: Final = b"grapevine probe\n"
 #: A port serves at most this many connections at the same time.
 MAX_CONNECTIONS: Final = 1024
 CHUNK_BYTES: Final = 1 << 18
+#: The pause after a failed `accept`.
+RETRY_SECONDS: Final = 0.1
 
 
 def join_address(host: str, port: int) -> str:
@@ -123,8 +126,11 @@ def _serve(listener: socket.socket, handle: Callable[[socket.socket], None]) -> 
         room.release()
 
     def accept() -> None:
-        with suppress(OSError):
-            while room.acquire():
+        while listener.fileno() != -1 and room.acquire():
+            try:
                 threading.Thread(target=run, args=(listener.accept()[0],), daemon=True).start()
+            except OSError:  # errors such as a lack of file descriptors pass
+                room.release()
+                time.sleep(RETRY_SECONDS)
 
     threading.Thread(target=accept, daemon=True).start()
