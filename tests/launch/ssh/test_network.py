@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from contextlib import closing
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -52,3 +53,25 @@ def test_a_port_accepts_again_after_it_ran_out_of_files(monkeypatch: pytest.Monk
     with closing(ports.ProbedPorts()) as probed:
         (address,) = probed.listen(int(free_address().rpartition(":")[2]))
         assert ports.probe([address]) == [f"{probed.token} {address}"]
+
+
+async def test_a_tunnel_is_reopened_after_ssh_could_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors, notices = [None, OSError(errno.EAGAIN, "no more processes")], asyncio.Queue[str]()
+
+    @asynccontextmanager
+    async def drop_at_once(*_: object) -> AsyncIterator[asyncio.StreamReader]:
+        if errors and (error := errors.pop(0)):
+            raise error
+        (output := asyncio.StreamReader()).feed_eof()
+        yield output
+
+    monkeypatch.setattr(tunnels, "_tunnel", drop_at_once)
+    monkeypatch.setattr(tunnels, "FIRST_PAUSE", 0.01)
+    monkeypatch.setattr(tunnels.Tunnels, "_start_forwarder", AsyncMock())
+    keeper, agent = tunnels.Tunnels(Mock(), notices.put_nowait), Mock(closed=asyncio.Future())
+    assert not await keeper.open("a", agent)
+    async with asyncio.timeout(5):
+        assert "no more processes; trying again" in await notices.get()
+        assert await notices.get() == "the ssh tunnel of a is open again"
+    agent.closed.set_result(Lost())
+    await keeper.close()

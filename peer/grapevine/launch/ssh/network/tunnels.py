@@ -87,7 +87,7 @@ class Tunnels:
                     else:
                         outcome.set_result("")
                     await first_of(_discard(output), asyncio.shield(agent.closed))
-            except (Lost, Unusable) as error:
+            except (Lost, Unusable, OSError) as error:
                 num_failures += 1
                 if num_failures == NUM_TRIES and not outcome.done():
                     outcome.set_result(str(error))
