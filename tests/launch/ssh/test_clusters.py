@@ -221,6 +221,17 @@ def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab
 
 
 @needs_iptables
+def test_the_command_of_the_guide_works_on_hosts_that_accept_only_ssh(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    lab.accept_only_ssh(*NAMES)
+    done = lab.start(guide_commands("run --hosts").replace("train.py", "--min-peers 3 train.py --epochs 3")).finish()
+    expected.check(done, lab.project)
+    assert "they connect through ssh" in done.err
+    assert "3 machines" in done.err
+    assert not lab.leftovers()
+
+
+@needs_iptables
 def test_sites_that_accept_only_ssh_survive_dropped_connections(lab: Lab) -> None:
     lab.start_sshd()
     lab.accept_only_ssh(*NAMES)
