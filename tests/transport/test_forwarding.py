@@ -106,6 +106,18 @@ async def test_a_client_without_the_secret_is_refused_and_counted(star: Star) ->
     assert vars(star.members[0].transport)["_tunnel_server"] is None
 
 
+async def test_a_peer_refuses_and_counts_a_client_without_the_secret(
+    star: Star, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member, other = await star.add(0), new_keyring().credentials(1)
+    monkeypatch.setattr("grapevine.transport.grpc_server.HANDSHAKE_SECONDS", 0.0)
+    assert member.transport.num_unauthenticated() == 0
+    stranger = Credentials(KEYRING.credentials().authorities, other.certificate, other.key)
+    async with open_channel(member.address, stranger) as channel:
+        assert await register(channel, 1).code() is grpc.StatusCode.UNAVAILABLE
+    assert member.transport.num_unauthenticated() > 0
+
+
 async def test_a_forwarder_reaches_only_registered_peers(star: Star) -> None:
     member = await star.add(0)
     for target in ("1", member.address):
