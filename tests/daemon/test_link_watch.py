@@ -93,3 +93,14 @@ async def test_the_terminals_show_the_forwarder_and_the_round_trip(capsys: pytes
     assert re.fullmatch(sentence, forwarded)
     Console(width=140).print(*tables(statuses[1]))
     assert re.search(r"forwarded through peer 0 +[\d.]+ ms", capsys.readouterr().out)
+
+
+@in_virtual_time
+async def test_the_terminal_names_a_forwarder_that_takes_over(capsys: pytest.CaptureFixture[str]) -> None:
+    rig, _ = three_peers()
+    async with running(rig):
+        for forwarder in ("a:1", "b:1"):
+            await asyncio.sleep(2)
+            rig.transports[1].traffic()[2].forwarder = rig.transports[2].traffic()[1].forwarder = forwarder
+        await asyncio.sleep(2)
+    assert re.findall(r"through (\S+),", capsys.readouterr().err) == ["a:1", "b:1"]

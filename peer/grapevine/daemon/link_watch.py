@@ -49,7 +49,9 @@ class LinkWatch:
         self._now = asyncio.get_running_loop().time
         self._received: dict[int, tuple[int, float]] = {}  # peer -> (its bytes, when they last grew)
         self._failing_since: dict[tuple[int, int], float] = {}  # by peer and process
-        self._reported: dict[Pair, str] = {}  # the last route of links that were not always direct
+        self._reported: dict[
+            Pair, tuple[str, str]
+        ] = {}  # the last route and forwarder of links that were not always direct
 
     async def run(self) -> None:
         if self._prints:
@@ -120,10 +122,10 @@ class LinkWatch:
             for pair, link in by_pair(reports).items()
             if live.issuperset(pair)
             and (link.answers or link.route == "missing")
-            and link.route != self._reported.get(pair, "direct")
+            and (link.route, link.forwarder) != self._reported.get(pair, ("direct", ""))
         }
         for pair, link in changed.items():
-            self._reported[pair] = link.route
+            self._reported[pair] = link.route, link.forwarder
             if slot in pair:
                 fields = event("link-route", neighbor=sum(pair) - slot, route=link.route, forwarder=link.forwarder)
                 log.warning("peer %d: %s", slot, describe({pair: link}, link.route), extra=fields)

@@ -328,7 +328,11 @@ class GrpcTransport(Transport):
         """Return the port of a second server for forwarded connections, which sends no keepalive pings."""
         if self._tunnel_server is None:
             self._tunnel_server = asyncio.create_task(self._start_server("127.0.0.1:0", None))
-        return (await asyncio.shield(self._tunnel_server))[1]
+        try:
+            return (await asyncio.shield(self._tunnel_server))[1]
+        except OSError:
+            self._tunnel_server = None  # the next tunnel tries again
+            raise
 
     def _methods(self) -> grpc.GenericRpcHandler:
         def checked(answer: Callable[[Any, Context], Awaitable[Any]]) -> Any:

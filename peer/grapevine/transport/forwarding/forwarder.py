@@ -26,7 +26,7 @@ MAX_TUNNELS: Final = 1024
 MAX_REGISTRATIONS: Final = 2048
 #: The calls that a forwarder can have open at the same time.
 MAX_CALLS: Final = 2 * MAX_TUNNELS + MAX_REGISTRATIONS
-#: How long a peer may take to open its end of a tunnel.
+#: How long a peer may take to read an update, or to open its end of a tunnel.
 ACCEPT_SECONDS: Final = 10.0
 #: How often open streams are checked against the revocation list.
 REVOCATION_SECONDS: Final = 1.0
@@ -108,10 +108,13 @@ class Forwarder:
             while not self._is_revoked(context):
                 with suppress(TimeoutError):
                     await asyncio.wait_for(own.has_news.wait(), REVOCATION_SECONDS)
+                if own.has_news.is_set():
                     own.has_news.clear()
                     update = wire.ForwarderUpdate(forwarder=self._peer, peers=self.peers, tokens=own.tokens)
                     own.tokens.clear()
-                    await context.write(update)
+                    await asyncio.wait_for(context.write(update), ACCEPT_SECONDS)
+        except TimeoutError:
+            return  # the peer does not read; it registers again when it continues
         finally:
             self._registrations.remove(own)
             self.vacated_at = time.monotonic()

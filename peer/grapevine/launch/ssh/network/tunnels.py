@@ -160,5 +160,8 @@ async def _ssh(*words: str) -> AsyncIterator[asyncio.StreamReader]:
         if not process.stdout.at_eof():
             with suppress(ProcessLookupError):
                 process.terminate()
-        with suppress(TimeoutError):
+        try:
             await asyncio.wait_for(process.wait(), LOCAL_SECONDS)
+        except TimeoutError:
+            with suppress(ProcessLookupError):
+                process.kill()
