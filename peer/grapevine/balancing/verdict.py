@@ -18,7 +18,7 @@ def is_poor(gain: float, num_machines: int) -> bool:
 def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
     """own, total: the samples of this machine and of all."""
     share = f"; this one computed {own / total:.0%} of the samples" if num_machines > 1 and total else ""
-    return f"{num_steps} steps in {seconds:.1f} s{share}"
+    return f"{num_steps} step{'s' * (num_steps != 1)} in {seconds:.1f} s{share}"
 
 
 def gain_sentences(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:

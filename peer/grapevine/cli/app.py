@@ -261,6 +261,7 @@ def forward(
     """Connect scripts on hosts behind NAT or firewalls, from a reachable host without a GPU or data."""
     from grapevine.cli.forward import forward
 
+    check_address(listen, "--listen")
     run_loop(forward(listen, _keyrings(listen, secret_file, certificates)[0]))
 
 

@@ -29,8 +29,9 @@ def join(address: str, own: Config, console: Console, task: str | None = None, a
 
     address: the address of any peer of the cluster. own: the options that the user set for this machine. task: the name of a task whose
     code the user allows to run here; built-in tasks need no permission. announce: the public address of this machine."""
-    for each in filter(None, (address, announce)):
-        check_address(each)
+    check_address(address)
+    if announce:
+        check_address(announce, "--announce")
     chosen = find_keyring(own.certificates, own.secret_file, os.environ)
     if chosen is None and not is_local(address) and sys.stdin.isatty():
         chosen = find_keyring(None, None, {VARIABLE: getpass("Secret of the cluster (not shown): ")})

@@ -116,6 +116,8 @@ def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -
     if has_hosts and given["join"]:
         raise ConfigError("--join: with --hosts, the hosts find each other; leave it out")
     for name in ("listen", "announce"):
+        if given[name] is not None and has_hosts:
+            raise ConfigError(f"--{name}: with --hosts, the hosts find their addresses themselves; leave it out")
         if given[name] is not None and not given["join"]:
             raise ConfigError(f"--{name}: this option needs --join, with the address that the other machines use")
     for name in ONLY_WITH_HOSTS:

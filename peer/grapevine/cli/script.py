@@ -242,8 +242,11 @@ def _check_cluster(options: ScriptOptions, addresses: Sequence[str], num_loops: 
         raise ConfigError(f"--local: a cluster has at most {SLOTS} machines, not {num_loops}")
     if num_loops > given.get("peers", num_loops):
         raise ConfigError(f"--peers: this number counts all processes, so it must be at least {num_loops}")
-    for address in (*addresses, *filter(None, [given.get("listen"), given.get("announce")])):
+    for address in addresses:
         check_address(address)
+    for name in ("listen", "announce"):
+        if given.get(name):
+            check_address(given[name], f"--{name}")
     if (file := given.get("secret_file")) is not None and not Path(file).is_file():
         raise ConfigError(f"--secret-file: there is no file {file}; `grapevine secret {file}` creates one")
     check_page_ports(given.get("metrics_port", 0), num_loops)

@@ -16,11 +16,13 @@ from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 LAST_PORT: Final = 65535
 
 
-def check_address(address: str) -> None:
-    """Raise ConfigError if the address is not HOST:PORT."""
+def check_address(address: str, option: str = "") -> None:
+    """Raise ConfigError if the address is not HOST:PORT. The error begins with the option, if there is one."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) <= LAST_PORT:
-        raise ConfigError(f"{address!r} is not an address of a peer; write HOST:PORT, as in 127.0.0.1:7000")
+        example = {"--announce": "203.0.113.5:7000", "--listen": "0.0.0.0:7000"}.get(option, "127.0.0.1:7000")
+        sentence = f"{address!r} is not an address of a peer; write HOST:PORT, as in {example}"
+        raise ConfigError(f"{option}: {sentence}" if option else sentence)
 
 
 def free_address() -> str:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 import grapevine.script
 from grapevine.launch.ssh import attempt, terminal
 from grapevine.launch.ssh.output import MAX_LINE_BYTES, Lines, Notices, Stream
+from grapevine.launch.ssh.terminal import for_launcher
 
 
 def shown(first: bytes, before: bytes, after: bytes, *, has_failed: bool = False) -> bytes:
@@ -110,3 +111,13 @@ def test_output_that_nobody_reads_is_left_out_with_one_line(monkeypatch: pytest.
             shown.notify(letter)
         is_read.set()
     assert written == [b"grapevine: a\n", b"grapevine: b\n", terminal.LEFT_OUT]
+
+
+def test_the_launcher_names_hosts_and_ssh_in_the_notices_about_links() -> None:
+    links = "forwarded links between peers 0 and 1 (through 127.0.0.1:4604, round trip 11 ms), 0 and 2 (through peer 1)"
+    expected = (
+        "forwarded links between peers alice and bob (through ssh, round trip 11 ms), alice and 2 (through peer 1)"
+    )
+    assert for_launcher(links, {"0": "alice", "1": "bob"}) == expected
+    start = "started a cluster as peer 0"
+    assert for_launcher(f"{start}; other machines can join at 10.0.0.2:7000", {}) == start

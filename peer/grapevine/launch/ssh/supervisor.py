@@ -359,6 +359,11 @@ class Supervisor:
             return False
         hopeful = [each for each in self.running if not self._will_fail(each, last)]
         has_survivor = bool(self.finished) or any(each in earlier for each in hopeful)
+        if code == ExitCode.INCOMPLETE and self.finished and self._job.options.given.get("partition") != "own":
+            attempt.is_dropped = True
+            self._terminal.notify(f"{attempt.name} was behind at the end; the results are those of another host")
+            self._follow()
+            return False
         errors, shown, self.code = self._errors[attempt.name], self._terminal.shown, code
         is_known = not is_error or last in errors or (shown is not None and shown.last_lines[-1:] == lines[-1:])
         if is_error or not has_survivor:
