@@ -17,7 +17,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 from grapevine.channel.journal_place import JournalPlace
 from grapevine.channel.messages import FOR_CALLS, Interrupt
 from grapevine.channel.reached import Reached
-from grapevine.channel.reloading import Reload
+from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.messages import START, Fact
@@ -215,6 +215,8 @@ class Cluster:
         for optimizer in self._optimizers or ():
             split.gradients.register(optimizer)
         split.catch_up.has_common_start = self._builds_same_models
+        if request.reloads:
+            split.catch_up.forbid_skipping()
         if request.checkpoint is not None:
             split.use_checkpoints(request, None if self._sources is None else lambda: self._describe()[0])
         split.activate()
@@ -421,6 +423,8 @@ class Cluster:
         elif self._split is not None:  # resting machines must not take the model of a stopped script for the final one
             self._split.close(is_complete=is_complete and not stop_signals.received)
             failure = self._failure()
+            if self._split.catch_up.follows_peer and self._folder is not None and not self._number:
+                Reload(ALL_LOADERS, "the script has ended in skipped steps").save(self._folder)
         elif self._hooks.is_connected:
             _, pending, forward = self._hooks.parts
             if is_complete and self._optimizers is not None:  # the program goes on, and may read the gradients

@@ -19,6 +19,7 @@ from tests.script.shared_batches.test_resume import QUIET, SAVING, saved_steps
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SCRIPT = str(Path(__file__).parents[1] / "scripts" / "early_stopping.py")
+SUMS = str(Path(SCRIPT).with_name("training_sums.py"))
 
 
 def results(output: str) -> list[str]:
@@ -68,6 +69,31 @@ def test_a_killed_peer_trains_on_after_a_restart(score: str, machine: Start, tmp
         # The step in which the peer was lost lacks its samples, so later scores can differ from plain `python`.
         assert results(output) == results(first.output), output
         assert (len(results(output)), results(output)[-1]) == (len(plain), plain[-1])
+
+
+def test_a_resumed_run_has_the_training_sums_of_plain_python(machine: Start, tmp_path: Path) -> None:
+    expected = results(machine(SUMS).finish())
+    run, deadline = machine(*SAVING, SUMS, GO="never"), time.monotonic() + PATIENCE_SECONDS
+    while saved_steps(tmp_path) < 54:
+        assert run.is_running, run.output
+        assert time.monotonic() < deadline, run.output
+        time.sleep(0.05)
+    run.kill()
+    output = machine(*SAVING, SUMS).finish()
+    assert "step 30 has 2 samples" in output
+    assert results(output) == expected, output
+
+
+def test_a_late_peer_that_stops_in_skipped_steps_starts_again_and_trains(machine: Start, tmp_path: Path) -> None:
+    words, go = (*QUIET, "--join", free_address(), SUMS), tmp_path / "go"
+    first = machine(*words, GO=str(go), SLOW="20", TARGET="0")
+    first.wait_for("^step 20 ")
+    late = machine(*words, WINDOW="1", TARGET="0")
+    late.wait_for("keeps its own count of epochs")
+    first.wait_for("has [1-7] samples")
+    go.touch()
+    assert "starting the script again, without skipping steps" in late.finish()
+    first.finish()
 
 
 def test_a_full_log_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

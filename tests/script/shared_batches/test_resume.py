@@ -84,7 +84,7 @@ def test_skipped_batches_are_not_loaded(machine: Start, folder: Path, plain: obj
     steps = saved_steps(folder)
     assert weights(machine(*SAVING, "train.py", LOADED="loaded").finish()) == plain
     first_steps, placeholders = 2 * 8, 2 * (steps // 10 + 1)
-    assert len((folder / "loaded").read_text()) <= first_steps + placeholders + 8 * (80 - steps)
+    assert len((folder / "loaded").read_text()) <= first_steps + placeholders + 8 * (80 - steps + 1)
 
 
 def test_a_leader_without_checkpoints_continues_from_the_intact_one_of_another_host(

@@ -63,6 +63,7 @@ def test_a_loop_continues_with_the_batches_after_a_position(name: str) -> None:
     for steps in (10, 14):  # at the end of an epoch, and inside one
         found = [samples for samples, _ in train(EPOCHS[name], steps, whole[steps - 1][1])]
         assert found[steps:] == expected[steps:]
-        assert all(len(samples) <= 2 for samples in found[5:steps])
+        assert all(len(samples) <= 2 for samples in found[5 : steps - 1])
+        assert found[steps - 1][-5:] == expected[steps - 1][-5:]
         if name not in ("stream", "own batches"):
-            assert found[steps - 1] == found[steps - 2] == found[steps - 3]
+            assert found[steps - 2] == found[steps - 3]

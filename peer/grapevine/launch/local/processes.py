@@ -68,6 +68,10 @@ RANKS: Final = (
 WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
 #: A warning of a further worker is shown after so many seconds, unless the first worker has had it too.
 SAME_WARNING_SECONDS: Final = 1.0
+RESTART_WITH_LOADING: Final = (
+    "starting the script again, to load these batches; --reload-data does that from the beginning"
+)
+RESTART_WITHOUT_SKIPPING: Final = "starting the script again, without skipping steps"
 
 
 async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
@@ -77,7 +81,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
     If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
     while isinstance(end := await _run_workers(request, words, is_module=is_module, log_dir=log_dir), Reload):
-        print_notice("starting the script again, to load these batches; --reload-data does that from the beginning")
+        print_notice(RESTART_WITHOUT_SKIPPING if request.splits_loader else RESTART_WITH_LOADING)
         loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
         request = request._replace(reloads={**request.reloads, loader: end.reason})
     return end

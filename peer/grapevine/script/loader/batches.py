@@ -83,6 +83,7 @@ class Batches:
     """Divides the training batches of the script in this process.
 
     num_empty_passes: how many epochs had no data, because the training is complete.
+    on_pause: called at most once after each step, when the epoch ends or an evaluation begins.
     min_samples: a shard is filled up to so many samples. random: the random numbers of the steps.
 
     seed: the same on all machines of the cluster; None: this is a site with its own data, whose random numbers stay as they are.
@@ -114,6 +115,8 @@ class Batches:
         self._target_passes: list[PassPosition] = []  # those of the target that have not begun here
         self._placeholder_size = 1
         self.phase = Phase.AFTER_STEP
+        self.on_pause: Callable[[], None] = lambda: None
+        self._has_paused = True  # since the last step
 
     # for the cluster
 
@@ -245,6 +248,7 @@ class Batches:
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
         weight, self.phase = self._steps.finish(), Phase.AFTER_STEP
+        self._has_paused = False
         self._record_passes()
         self.random.leave_batch()
         if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
@@ -341,10 +345,12 @@ class Batches:
         return progress.is_training and not is_evaluation and torch.is_grad_enabled()
 
     def _is_skipped(self, progress: Progress) -> bool:
-        """Return whether the next batch that a pass requests belongs to a skipped step."""
+        """Return whether the next batch that a pass requests is a placeholder.
+
+        The last batch before the target is real, because the script adds it to its sums after it has got those of the run."""
         if self._target is None or progress.source.is_cycled or not self._trains_with(progress):
             return False
-        return has_used(self._target, progress.first, progress.length, progress.num_requested)
+        return has_used(self._target, progress.first, progress.length, progress.num_requested + 1)
 
     def _next_part(self, progress: Progress, length: int) -> Part | None:
         """Return this machine's part of the next batch; None: the batch is not divided."""
@@ -512,14 +518,26 @@ class Batches:
                 current.is_looped = is_in_for_statement()
             # If the pass ends now, a framework that reads ahead still has a batch to train with.
             self.phase = Phase.BEFORE_STEP if current.num_ahead else Phase.EVALUATION
-            with self._read_samples():
-                batch, data = read_batch(current, partial(read, iterator))
+            try:
+                with self._read_samples():
+                    batch, data = read_batch(current, partial(read, iterator))
+            except StopIteration:
+                if not current.num_ahead:
+                    self._pause()
+                raise
             self.phase = Phase.BEFORE_STEP if self._trains_with(current) else Phase.EVALUATION
+            if self.phase is Phase.EVALUATION:
+                self._pause()
             if torch.is_grad_enabled():
                 self._steps.receive(batch)
             return data
 
         return new
+
+    def _pause(self) -> None:
+        if not self._has_paused:
+            self._has_paused = True
+            self.on_pause()
 
     def _need_two(self, make: Method) -> Method:
         """BatchNorm needs at least two samples."""
@@ -536,6 +554,7 @@ class Batches:
                 self._modes.set(module, mode)
                 if self.phase is Phase.AFTER_STEP and not mode:
                     self.phase = Phase.EVALUATION
+                    self._pause()
             return train(module, mode)
 
         return new

@@ -5,6 +5,7 @@ counters, schedulers and samplers advance as in the real steps. It loads a state
 
 from __future__ import annotations
 
+import json
 import math
 import time
 from contextlib import suppress
@@ -16,6 +17,7 @@ from torch.optim import Optimizer
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.batches import Batches
 from grapevine.script.shared_batches.best_model import ModelFiles, restore_variables, scores_and_copies
+from grapevine.script.shared_batches.counters import SavedCounters
 from grapevine.script.shared_batches.metrics import Metrics
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
@@ -26,9 +28,7 @@ from grapevine.system.own_process import print_notice, print_warning
 #: This many values of this many parameters identify the weights with which a script starts.
 NUM_VALUES: Final = 64
 NUM_PARAMETERS: Final = 8
-SKIPPING: Final = (
-    "the run is at step {}; the script skips the steps before it, so its sums over their training batches are wrong"
-)
+SKIPPING: Final = "the run is at step {}; the script skips the steps before it"
 OWN_COUNT: Final = (
     "This peer copies the model of the run, but keeps its own count of epochs and its own position in the data"
 )
@@ -42,8 +42,9 @@ OTHER_TRAINING: Final = (
 )
 ENDED_EARLY: Final = (
     "the training has not continued: the script ended after {} steps, while it skipped to step {}. Check that it has the "
-    "same number of epochs as the run, and that it does not stop on a sum over training batches"
+    "same number of epochs as the run"
 )
+RESTARTED: Final = f"the script has ended in steps that it skipped before its restart. {OWN_COUNT}"
 
 
 class CatchUp:
@@ -67,9 +68,12 @@ class CatchUp:
         self.is_aligned = True
         self.metrics = Metrics(lambda: batches.phase, self._on_mismatch)
         self.num_uncounted = self._num_sums = 0
-        self._can_skip, self._has_warned = True, False
+        self._no_skip_notice = ""  # set if the loop must not skip steps
+        self._has_warned = False
+        self._counters: SavedCounters | None = None  # of a loaded state, until the script reaches their statement
         self._error: ClusterError | None = None
         self._gradients, self._batches = gradients, batches
+        batches.on_pause = self.metrics.sync_counters
         self._state: dict[str, Any] = {}  # the state that waits for its step
         self._target = 0
         self._is_checkpoint = self._has_printed = False
@@ -81,10 +85,21 @@ class CatchUp:
         """Record the initial weights. Call this before the first step."""
         trained = [each for each in parameters_of(optimizer) if each.grad is not None][-NUM_PARAMETERS:]
         self._start = [float(each.detach().flatten()[:NUM_VALUES].abs().sum(dtype=torch.float32)) for each in trained]
+        self.metrics.counters.record_start()
+
+    def forbid_skipping(self) -> None:
+        """Make a late peer only copy the model, because its script has ended in skipped steps before."""
+        self._no_skip_notice = RESTARTED
+
+    def restore_counters(self) -> None:
+        """Give the script the counters of a state that it has loaded in this step, if it has reached their statement."""
+        if self._counters is not None and self.metrics.counters.restore(self._counters):
+            self._counters = None
 
     def count(self, num_sums: int) -> None:
         """Record that all-reduce number `num_sums` begins. Raises ClusterError."""
         self.metrics.move_to(num_sums)
+        self._counters = None
         self._num_sums = num_sums
         if self._error is not None:  # also if the script has caught it in its evaluation
             raise self._error
@@ -97,7 +112,8 @@ class CatchUp:
         if not self._is_checkpoint:
             print_warning(f"{sentence}. {OWN_COUNT}")
             self.num_uncounted += self._target - self._num_sums
-            self._target, self._can_skip, self.is_aligned = 0, False, False
+            self._target, self.is_aligned = 0, False
+            self._no_skip_notice = f"{sentence}. {OWN_COUNT}"
             self.metrics.end_replay()
             self._batches.end_skip(has_arrived=False)
         elif not self.accepts_changes:
@@ -120,6 +136,7 @@ class CatchUp:
             "files": self.files.describe(),
             "metrics": self.metrics.state(),
             "variables": scores_and_copies(self._gradients.optimizers),
+            "counters": json.dumps(self.metrics.counters.save()),
             "start": self._start,
             "began_at": self._began_at,
         }
@@ -127,6 +144,11 @@ class CatchUp:
     @property
     def is_skipping(self) -> bool:
         return bool(self._state)
+
+    @property
+    def follows_peer(self) -> bool:
+        """Whether the loop skips to the state of a running peer. It could copy that state without skipping."""
+        return self.is_skipping and not self._is_checkpoint and self._num_sums < self._target
 
     def failure(self, num_sums: int) -> ClusterError | None:
         """Return the error for a script that ends now, if it has not reached the step of its state."""
@@ -142,14 +164,15 @@ class CatchUp:
         if is_checkpoint and not has_same_start:
             reason = "begins with other weights, perhaps from a checkpoint of its own"
             raise ClusterError(OTHER_TRAINING.format(reason), ExitCode.CONFIG)
-        self.is_aligned = not is_final and ((has_same_start and self._can_skip) or state["steps"] == num_sums)
+        can_skip = has_same_start and (is_checkpoint or not self._no_skip_notice)
+        self.is_aligned = not is_final and (can_skip or state["steps"] == num_sums)
         self._state, self._target, self._is_checkpoint = state, state["steps"] if self.is_aligned else 0, is_checkpoint
         self.num_uncounted = state["counts"][0] - (self._target if self.is_aligned else num_sums)
         self._skipped = range(num_sums, self._target)
         self.files.began_at = self._began_at = min(self._began_at, state["began_at"])
         if state["steps"] > num_sums and not (is_final or self._has_printed):
             self._has_printed = True
-            print_notice(SKIPPING.format(self._target) if self.is_aligned else OTHER_START)
+            print_notice(SKIPPING.format(self._target) if self.is_aligned else self._no_skip_notice or OTHER_START)
         if self._target > num_sums:
             # Many scripts fail on one sample, because of `squeeze()`. A peer that joins late gets such a shard anyway.
             self._batches.skip_to(state["data"], num_samples=2 if is_checkpoint else 1)
@@ -187,6 +210,8 @@ class CatchUp:
         self._end_skip()
         if self._skipped and self.is_aligned:
             restore_variables(state["variables"])
+            self._counters = json.loads(state.get("counters", "null"))
+            self.restore_counters()
         try:
             self._gradients.restore(state["groups"])
         except StateError as error:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.loader.position import Phase
+from grapevine.script.shared_batches.counters import MAX_ITEMS, Counters
 from grapevine.script.state.read_hooks import PLAIN
 from grapevine.script.state.read_keys import module_of, read_key
 
@@ -28,6 +29,8 @@ MAX_BYTES: Final = 32 << 20
 #: The approximate memory of a Python string without its characters.
 STRING_BYTES: Final = 56
 GZIP: Final = 16 + zlib.MAX_WBITS
+#: The key of the script's counters in a log.
+COUNTERS: Final = "counters"
 
 
 class _Log:
@@ -91,6 +94,7 @@ class Metrics:
         self._phase, self._on_mismatch = phase, on_mismatch
         # Only evaluations must match. The other reads depend on the size of a shard, or only format a text.
         self._evaluations, self._others = _Log(), _Log()
+        self.counters = Counters()
 
     def state(self) -> dict[str, Any]:
         evaluations = None if self._evaluations.is_full else self._evaluations.pack()
@@ -116,6 +120,12 @@ class Metrics:
             self._on_mismatch("the script reads tensors in other lines than the run did")
         self._evaluations.move_to(step)
         self._others.move_to(step)
+
+    def sync_counters(self) -> None:
+        """Record the script's counters. In a skipped step, first overwrite them with those of the run."""
+        for text in self._others.saved.get(COUNTERS, ()):
+            self.counters.restore(json.loads(text))
+        self._others.add(COUNTERS, self.counters.save(MAX_ITEMS))
 
     def see(self, name: str, value: Any, caller: FrameType) -> Any:
         """Record a read. Return the value of the run in a skipped step, and otherwise the script's own."""
@@ -150,7 +160,7 @@ def _may_be_metric(value: Any, phase: Phase, caller: FrameType) -> bool:
 
 
 def _encode(value: Any) -> str:
-    if isinstance(value, float | int):
+    if isinstance(value, float | int | dict):
         return json.dumps(value)
     array = numpy.asarray(value)
     return f"{array.dtype.str}{array.shape}:{b64encode(array.tobytes()).decode()}"

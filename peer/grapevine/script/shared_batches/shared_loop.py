@@ -463,6 +463,7 @@ class SplitLoop:
     def _after_step(self, optimizer: Optimizer) -> None:
         if self.catch_up.is_skipping or not self.gradients.is_between_steps:
             return
+        self.catch_up.restore_counters()
         if self._must_save:
             self._save(ends_step=True)
         if self._needs_checkpoint and self._checkpoints is not None:

@@ -25,10 +25,17 @@ NUM_CALLERS: Final = 8
 #: The names of the frames that only Python 3.11 has.
 COMPREHENSIONS: Final = frozenset(("<listcomp>", "<setcomp>", "<dictcomp>"))
 _STANDARD_LIBRARY: Final = ("<frozen ", os.path.dirname(tokenize.__file__) + os.sep)
+_OWN_FOLDER: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 
 
 def module_of(frame: FrameType) -> str:
     return frame.f_globals.get("__name__") or ""
+
+
+@lru_cache(maxsize=4096)
+def is_user_file(path: str) -> bool:
+    """Return whether a source file belongs to the user, and not to Python, an installed package or Grapevine."""
+    return not path.startswith(("<", _OWN_FOLDER, *_STANDARD_LIBRARY)) and "-packages" not in path
 
 
 def read_key(method: str, caller: FrameType) -> str | None:
