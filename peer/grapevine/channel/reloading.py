@@ -1,4 +1,6 @@
-"""The request of a script that `grapevine run` starts it again, because its fast-forward can't skip the batches of a loader."""
+"""The request of a script that `grapevine run` starts it again, because its fast-forward can't skip the batches of a loader.
+
+With `--split loader`, a script makes this request if it has ended in skipped steps. After the restart, it skips none."""
 
 from __future__ import annotations
 

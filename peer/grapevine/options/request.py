@@ -30,7 +30,7 @@ class ClusterRequest(NamedTuple):
     short_seconds: as in `Rules`. words, run_seed: with checkpoints of shared-batch, the script and its arguments, and the seed if this
     machine begins the run. run, script: the value of `--run`, and the path or module after which a run without it is named.
     seed_file: where a site that can restart has its secret seed. reloads: the loaders whose batches a fast-forward has
-    failed to skip, each with the reason."""
+    failed to skip, each with the reason. With `--split loader`, any entry forbids a late peer to skip steps."""
 
     addresses: list[str]
     options: Mapping[str, Any] = {}

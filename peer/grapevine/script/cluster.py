@@ -423,7 +423,8 @@ class Cluster:
         elif self._split is not None:  # resting machines must not take the model of a stopped script for the final one
             self._split.close(is_complete=is_complete and not stop_signals.received)
             failure = self._failure()
-            if self._split.catch_up.follows_peer and self._folder is not None and not self._number:
+            must_restart = self._split.catch_up.follows_peer and not self._number and not stop_signals.received
+            if must_restart and self._folder is not None:
                 Reload(ALL_LOADERS, "the script has ended in skipped steps").save(self._folder)
         elif self._hooks.is_connected:
             _, pending, forward = self._hooks.parts

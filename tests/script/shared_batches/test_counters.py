@@ -20,18 +20,21 @@ def train(size: int, epochs: int, at_end: Callable[[Counters], object]) -> dict[
     """Add up three batches of this size, and return the variables."""
     counters, options = Counters(), Namespace(epochs=epochs)
     total, meter, sums, labels, best = 0.0, Namespace(count=numpy.int64(0)), [], [], None
-    counters.record_start()
+    began, length = 0.0, 0
+    counters.observe()
+    port = 7000 + size
     began, batch = time.monotonic(), torch.zeros(size)
     length = len(batch)
     for _ in range(3):
         total += 0.5 * length
         meter.count += length
         sums.append(total)
+        counters.observe()
         labels += [1.0] * length
     best = total if size > 2 else None
     at_end(counters)
     names = {"total": total, "count": meter.count, "sums": sums, "best": best, "labels": len(labels)}
-    return names | {"epochs": options.epochs, "began": began, "length": length}
+    return names | {"epochs": options.epochs, "began": began, "length": length, "port": port}
 
 
 class Transfer:
@@ -47,7 +50,7 @@ def test_sums_are_restored_but_options_clocks_and_batch_sizes_are_not() -> None:
     transfer = Transfer()
     run, late = (train(size, epochs, transfer) for size, epochs in ((8, 5), (2, 7)))
     assert late.pop("began") > run.pop("began")
-    assert late == run | {"epochs": 7, "length": 2, "labels": 6}
+    assert late == run | {"epochs": 7, "length": 2, "labels": 6, "port": 7002}
     assert type(late["count"]) is numpy.int64
 
 
@@ -58,8 +61,8 @@ def test_nothing_is_restored_in_another_statement() -> None:
 
 
 def test_the_search_keeps_no_tensor_alive() -> None:
-    batch = torch.zeros(2)
-    reference = weakref.ref(batch)
+    batch = {"image": torch.zeros(2)}
+    reference = weakref.ref(batch["image"])
     gc.disable()
     try:
         Counters().save()
@@ -67,3 +70,95 @@ def test_the_search_keeps_no_tensor_alive() -> None:
         assert reference() is None
     finally:
         gc.enable()
+
+
+def test_the_search_leaves_the_result_of_locals_whole() -> None:
+    rate = 0.1
+    options = locals()
+    Counters().save()
+    assert options["rate"] == rate
+
+
+def test_sums_are_restored_inside_the_statement_that_adds_to_them() -> None:
+    transfer = Transfer()
+
+    def epoch(size: int) -> tuple[float, int, int]:
+        counters, total, meter, stats = Counters(), 0.0, Namespace(count=0), {"seen": 0}
+        counters.observe()
+
+        def step(batch: int) -> int:
+            if batch == 3:
+                transfer(counters)
+            return 8 if batch >= 3 else size
+
+        def measure(batch: int) -> int:
+            stats["seen"] += step(batch)
+            return 8 if batch >= 3 else size
+
+        def count(batch: int) -> int:
+            meter.count = meter.count + measure(batch)
+            return 8 if batch >= 3 else size
+
+        for batch in range(5):
+            counters.correct_sums()
+            total += count(batch) / 2
+        return total, meter.count, stats["seen"]
+
+    assert [epoch(size) for size in (8, 2)] == [(20, 40, 40)] * 2
+
+
+def test_a_counter_that_is_back_at_its_first_value_is_restored_and_lists_keep_their_types() -> None:
+    transfer = Transfer()
+
+    def run(last: int, score: float) -> tuple[int, list[float]]:
+        counters, patience, best = Counters(), 0, [0, 0.0]
+        counters.observe()
+        patience = 11
+        counters.observe()
+        patience, best = last, [3 + last, score]
+        transfer(counters)
+        return patience, best
+
+    _, (patience, best) = (run(*values) for values in ((0, 0.9), (12, 0.1)))
+    assert (patience, best, type(best[0])) == (0, [3, 0.9], int)
+
+
+class Cache(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.length, self.table = 0, torch.zeros(1, 0)
+
+
+def test_the_lengths_of_caches_and_buffers_stay_those_of_their_contents() -> None:
+    transfer = Transfer()
+
+    def run(size: int) -> tuple[int, int]:
+        counters, cache, pool = Counters(), Cache(), Namespace(count=0, images=[])
+        counters.observe()
+        cache.length, cache.table = 10 * size, torch.zeros(1, 10 * size)
+        pool.count, pool.images = 3 * size, [b""] * 3 * size
+        transfer(counters)
+        return cache.length, pool.count
+
+    assert [run(size) for size in (8, 2)] == [(80, 24), (20, 6)]
+
+
+class Frozen(dict[str, int]):
+    def __setitem__(self, key: str, value: int) -> None:
+        raise TypeError("read-only")
+
+
+def test_unusual_objects_do_not_stop_the_search() -> None:
+    transfer = Transfer()
+
+    def run(size: int) -> int:
+        counters, total, frozen = Counters(), 0, Frozen(size=0)
+        unusual: list[object] = [numpy.timedelta64(0), numpy.longdouble(0)]
+        counters.observe()
+        total, frozen = 100 * size, Frozen(size=100 * size)
+        unusual = [numpy.timedelta64(size, "s"), numpy.longdouble(size), torch.nn.UninitializedParameter(), frozen]
+        unusual.append(weakref.proxy(Cache()))
+        transfer(counters)
+        return total
+
+    assert [run(size) for size in (8, 2)] == [800, 800]

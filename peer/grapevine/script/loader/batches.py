@@ -83,7 +83,8 @@ class Batches:
     """Divides the training batches of the script in this process.
 
     num_empty_passes: how many epochs had no data, because the training is complete.
-    on_pause: called at most once after each step, when the epoch ends or an evaluation begins.
+    on_training_break: called at most once after each step, when the epoch ends or an evaluation begins.
+    on_request: called when the script requests a batch.
     min_samples: a shard is filled up to so many samples. random: the random numbers of the steps.
 
     seed: the same on all machines of the cluster; None: this is a site with its own data, whose random numbers stay as they are.
@@ -115,8 +116,9 @@ class Batches:
         self._target_passes: list[PassPosition] = []  # those of the target that have not begun here
         self._placeholder_size = 1
         self.phase = Phase.AFTER_STEP
-        self.on_pause: Callable[[], None] = lambda: None
-        self._has_paused = True  # since the last step
+        self.on_training_break: Callable[[], None] = lambda: None
+        self.on_request: Callable[[], None] = lambda: None
+        self._had_break = True  # since the last step
 
     # for the cluster
 
@@ -248,7 +250,7 @@ class Batches:
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
         weight, self.phase = self._steps.finish(), Phase.AFTER_STEP
-        self._has_paused = False
+        self._had_break = False
         self._record_passes()
         self.random.leave_batch()
         if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
@@ -509,6 +511,7 @@ class Batches:
             if not self._is_own_thread():
                 current.source.is_training, iterator.grapevine_pass = False, None
                 return read(iterator)
+            self.on_request()
             self._join(current.source)
             if self._stops(current.source):
                 raise StopIteration
@@ -523,21 +526,21 @@ class Batches:
                     batch, data = read_batch(current, partial(read, iterator))
             except StopIteration:
                 if not current.num_ahead:
-                    self._pause()
+                    self._report_break()
                 raise
             self.phase = Phase.BEFORE_STEP if self._trains_with(current) else Phase.EVALUATION
             if self.phase is Phase.EVALUATION:
-                self._pause()
+                self._report_break()
             if torch.is_grad_enabled():
                 self._steps.receive(batch)
             return data
 
         return new
 
-    def _pause(self) -> None:
-        if not self._has_paused:
-            self._has_paused = True
-            self.on_pause()
+    def _report_break(self) -> None:
+        if not self._had_break:
+            self._had_break = True
+            self.on_training_break()
 
     def _need_two(self, make: Method) -> Method:
         """BatchNorm needs at least two samples."""
@@ -554,7 +557,7 @@ class Batches:
                 self._modes.set(module, mode)
                 if self.phase is Phase.AFTER_STEP and not mode:
                     self.phase = Phase.EVALUATION
-                    self._pause()
+                    self._report_break()
             return train(module, mode)
 
         return new

@@ -73,7 +73,8 @@ class CatchUp:
         self._counters: SavedCounters | None = None  # of a loaded state, until the script reaches their statement
         self._error: ClusterError | None = None
         self._gradients, self._batches = gradients, batches
-        batches.on_pause = self.metrics.sync_counters
+        batches.on_training_break = self.metrics.sync_counters
+        batches.on_request = self.metrics.counters.correct_sums
         self._state: dict[str, Any] = {}  # the state that waits for its step
         self._target = 0
         self._is_checkpoint = self._has_printed = False
@@ -85,7 +86,7 @@ class CatchUp:
         """Record the initial weights. Call this before the first step."""
         trained = [each for each in parameters_of(optimizer) if each.grad is not None][-NUM_PARAMETERS:]
         self._start = [float(each.detach().flatten()[:NUM_VALUES].abs().sum(dtype=torch.float32)) for each in trained]
-        self.metrics.counters.record_start()
+        self.metrics.counters.observe()
 
     def forbid_skipping(self) -> None:
         """Make a late peer only copy the model, because its script has ended in skipped steps before."""

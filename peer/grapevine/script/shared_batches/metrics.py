@@ -20,9 +20,10 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.loader.position import Phase
-from grapevine.script.shared_batches.counters import MAX_ITEMS, Counters
+from grapevine.script.shared_batches.counters import Counters
 from grapevine.script.state.read_hooks import PLAIN
 from grapevine.script.state.read_keys import module_of, read_key
+from grapevine.system.torch_internals import untraced
 
 #: The limit for the compressed steps of a log, and for the uncompressed values of one step.
 MAX_BYTES: Final = 32 << 20
@@ -31,6 +32,10 @@ STRING_BYTES: Final = 56
 GZIP: Final = 16 + zlib.MAX_WBITS
 #: The key of the script's counters in a log.
 COUNTERS: Final = "counters"
+#: The log has the counters of each epoch, so it leaves out lists with more floats than this.
+MAX_LOGGED_FLOATS: Final = 64
+#: After this many all-reduces, the first iteration of an epoch is over, also in a GAN. Its meters then exist.
+FIRST_SUMS: Final = 3
 
 
 class _Log:
@@ -94,22 +99,24 @@ class Metrics:
         self._phase, self._on_mismatch = phase, on_mismatch
         # Only evaluations must match. The other reads depend on the size of a shard, or only format a text.
         self._evaluations, self._others = _Log(), _Log()
-        self.counters = Counters()
+        self.counters, self._counter_log = Counters(), _Log()
+        self._num_sums_since_break = 0
 
     def state(self) -> dict[str, Any]:
         evaluations = None if self._evaluations.is_full else self._evaluations.pack()
-        return {"evaluations": evaluations, "others": self._others.pack()}
+        return {"evaluations": evaluations, "others": self._others.pack(), COUNTERS: self._counter_log.pack()}
 
     def replay(self, state: dict[str, Any]) -> None:
         """Give the script the values of this state from now on."""
         self._evaluations.replay(state["evaluations"])
         self._others.replay(state["others"])
+        self._counter_log.replay(state.get(COUNTERS))
         if state["evaluations"] is None:
             self._on_mismatch(f"they have read more than {MAX_BYTES >> 20} MB from tensors")
 
     def end_replay(self) -> None:
-        self._evaluations.replay(None)
-        self._others.replay(None)
+        for log in (self._evaluations, self._others, self._counter_log):
+            log.replay(None)
 
     def move_to(self, step: int) -> None:
         """Begin the reads that follow this step."""
@@ -118,14 +125,21 @@ class Metrics:
             self._on_mismatch("the script reads fewer values from tensors than the run did")
         elif saved.keys() - own.keys() and own.keys() - saved.keys():
             self._on_mismatch("the script reads tensors in other lines than the run did")
-        self._evaluations.move_to(step)
-        self._others.move_to(step)
+        for log in (self._evaluations, self._others, self._counter_log):
+            log.move_to(step)
+        self._num_sums_since_break += 1
+        if self._num_sums_since_break == FIRST_SUMS:
+            self.counters.observe()
 
+    @untraced
     def sync_counters(self) -> None:
-        """Record the script's counters. In a skipped step, first overwrite them with those of the run."""
-        for text in self._others.saved.get(COUNTERS, ()):
+        """Record the script's counters at a break of the training. In a skipped step, first overwrite them with those of the run."""
+        self._num_sums_since_break = 0
+        self.counters.correct_sums()
+        for text in self._counter_log.saved.get(COUNTERS, ()):
             self.counters.restore(json.loads(text))
-        self._others.add(COUNTERS, self.counters.save(MAX_ITEMS))
+        if not self._counter_log.is_full:
+            self._counter_log.add(COUNTERS, self.counters.save(MAX_LOGGED_FLOATS))
 
     def see(self, name: str, value: Any, caller: FrameType) -> Any:
         """Record a read. Return the value of the run in a skipped step, and otherwise the script's own."""

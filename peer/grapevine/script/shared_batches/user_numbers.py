@@ -1,0 +1,190 @@
+"""Finds the Python numbers in the user's running functions, their modules and their objects, and overwrites them.
+
+The search looks at arbitrary objects, which other threads may change meanwhile. So it skips whatever raises an exception."""
+
+from __future__ import annotations
+
+import ctypes
+import linecache
+import re
+import sys
+from collections import deque
+from collections.abc import Iterator, MutableMapping
+from contextlib import contextmanager, suppress
+from inspect import CO_OPTIMIZED
+from threading import Thread
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+import numpy
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset
+
+from grapevine.script.state.read_keys import COMPREHENSIONS, is_user_file
+
+#: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
+MAX_ITEMS: Final = 64
+MAX_OBJECTS: Final = 2000
+_NUMBERS: Final = (int, float, numpy.integer, numpy.floating, numpy.bool_)
+_FIELDS: Final = (*_NUMBERS, str, list, deque, type(None))
+#: Matches `total += ...` and `total = total + ...`, also for an attribute or an item.
+_ADDITION: Final = re.compile(r"""\s*([\w.\["'\]]+)\s*(?:\+=|=\s*\1\s*\+)""")
+
+
+class Variable(NamedTuple):
+    """A number, None, or a list of floats, and its place `owner[name]`."""
+
+    owner: Any
+    name: Any
+    value: Any
+
+    def plain(self) -> Any:
+        """Return a copy of the value that JSON can encode, or None if there is none."""
+        if not isinstance(self.value, list | deque):
+            return _plain(self.value)
+        elements = [_plain(each) for each in self.value.copy()]
+        return None if None in elements else elements
+
+    def overwrite(self, new: Any) -> None:
+        """Set the value. A numpy scalar keeps its type, and a list keeps its length."""
+        own = self.value
+        if isinstance(own, list | deque) != isinstance(new, list) or self.plain() == new:
+            return
+        with suppress(Exception):  # such as a frozen dict
+            if not isinstance(new, list):
+                is_same_kind = isinstance(own, numpy.generic) and type(own.item()) is type(new)
+                self.owner[self.name] = type(own)(new) if is_same_kind else new
+            elif len(own) == len(new):  # otherwise it has one element for each sample
+                own.clear()
+                own.extend(new)
+
+
+class UserNumbers:
+    """The result of one search.
+
+    Attributes:
+        variables: All variables that the search has found, by their paths.
+    """
+
+    def __init__(self, frames: dict[FrameType, MutableMapping[str, Any]]) -> None:
+        self.variables: dict[str, Variable] = {}
+        self._sizes: set[int] = set()  # the lengths of all tensors and arrays, and all dimensions of those in a model
+        self._frames = frames
+        roots: dict[str, Any] = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
+        for frame, names in frames.items():
+            if names is not frame.f_globals:
+                roots[f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"] = names
+        self._roots = {id(names) for names in roots.values()}
+        self._search(roots)
+
+    def is_size(self, variable: Variable) -> bool:
+        """Return whether a variable equals the size of a tensor, or the length of a list in the same object, as in a replay buffer."""
+        siblings = [] if id(variable.owner) in self._roots else _items(variable.owner)
+        lengths = {len(value) for _, value in siblings if type(value) in (list, deque)}
+        return type(variable.value) is int and (variable.value in self._sizes or variable.value in lengths)
+
+    def unfinished_sums(self) -> set[str]:
+        """Return the paths of the variables to which a running statement adds. It has already read their old values."""
+        paths = set()
+        for frame, names in self._frames.items():
+            if found := _ADDITION.match(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)):
+                with suppress(Exception):
+                    parts = re.findall(r"\w+", found[1])
+                    owner = names if parts[0] in names else frame.f_globals
+                    for part in parts[:-1]:
+                        owner = _content(owner[part])
+                    paths |= {
+                        path for path, each in self.variables.items() if each.owner is owner and each.name == parts[-1]
+                    }
+        return paths
+
+    def _search(self, roots: dict[str, Any]) -> None:
+        seen: set[int] = set()
+        queue = deque((path, names, False) for path, names in roots.items())
+        while queue and len(seen) < MAX_OBJECTS:
+            path, owner, is_in_model = queue.popleft()
+            for name, value in _items(owner):
+                with suppress(Exception):
+                    kind = type(value)
+                    if issubclass(kind, Tensor | numpy.ndarray):
+                        self._sizes.update(value.shape if is_in_model else value.shape[:1])
+                    elif value is None or _is_number(kind) or _is_float_list(value):
+                        if not isinstance(owner, tuple):
+                            self.variables[f"{path}/{name}"] = Variable(owner, name, value)
+                    elif id(value) not in seen and (content := _content(value)) is not None:
+                        seen.add(id(value))
+                        queue.append((f"{path}/{name}", content, is_in_model or issubclass(kind, nn.Module)))
+
+
+@contextmanager
+def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
+    """Search the variables of this thread. With `writes`, they may be overwritten inside the `with` block."""
+    frames: dict[FrameType, MutableMapping[str, Any]] = {}
+    snapshots: list[tuple[FrameType, bool]] = []
+    for frame in [*user_frames()][::-1]:
+        is_function = frame.f_code.co_flags & CO_OPTIMIZED
+        names = frame.f_locals if is_function else frame.f_globals
+        if is_function and sys.version_info < (3, 13):
+            # The frame, `names` and the argument refer to the dict. A further reference comes from the script's `locals()`.
+            snapshots.append((frame, sys.getrefcount(names) > 3))
+        frames[frame] = names
+    try:
+        yield UserNumbers(frames)
+    finally:
+        # Before Python 3.13, `f_locals` is a copy. It must be written back, and would keep the batch of this step alive.
+        for frame, is_in_use in snapshots:
+            if writes:
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+            if not is_in_use:
+                for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+                    frames[frame].pop(name, None)
+
+
+def user_frames() -> Iterator[FrameType]:
+    """Yield the frames of the user's code in this thread, the innermost first."""
+    frame: FrameType | None = sys._getframe().f_back
+    while frame is not None:
+        if is_user_file(frame.f_code.co_filename) and frame.f_code.co_name not in COMPREHENSIONS:
+            yield frame
+        frame = frame.f_back
+
+
+def _items(owner: Any) -> list[tuple[str | int, Any]]:
+    with suppress(Exception):
+        if isinstance(owner, list | tuple):
+            return [*enumerate(owner)]
+        items = [*(dict.items(owner) if isinstance(owner, dict) else owner.items())]
+        return [(name, value) for name, value in items if type(name) in (str, int) and not str(name).startswith("__")]
+    return []
+
+
+def _plain(value: Any) -> float | None:
+    if not _is_number(type(value)):
+        return None
+    return value.item() if isinstance(value, numpy.generic) else value  # type: ignore[no-any-return]
+
+
+def _is_number(kind: type) -> bool:
+    if issubclass(kind, numpy.generic):
+        return issubclass(kind, _NUMBERS) and kind not in (numpy.timedelta64, numpy.longdouble)
+    return kind in (int, float, bool)
+
+
+def _is_float_list(value: Any) -> bool:
+    return type(value) in (list, deque) and len(value) > 0 and issubclass(type(value[-1]), float | numpy.floating)
+
+
+def _content(value: Any) -> Any:
+    """Return the list, tuple or dict with the variables inside an object, or None if the search must not enter it.
+
+    Of a library's objects, it enters only plain records, such as an average meter. Others can have process ids or file descriptors."""
+    kind = type(value)
+    if issubclass(kind, dict | list | tuple):
+        return value if len(value) <= MAX_ITEMS else None
+    if issubclass(kind, type | Tensor | Dataset | DataLoader | Thread) or not kind.__dictoffset__:
+        return None
+    attributes = object.__getattribute__(value, "__dict__")
+    if is_user_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<"):
+        return attributes
+    is_record = attributes and all(issubclass(type(each), _FIELDS) for each in attributes.values())
+    return attributes if is_record and not kind.__module__.startswith("grapevine.") else None
