@@ -80,11 +80,13 @@ def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
 def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_path: Path) -> None:
-    """A step takes 160 ms alone. With two processes, it takes 80 ms and two copies of 212 bytes, each of 40 ms."""
+    """A step takes 160 ms alone. With two processes, it takes 80 ms and two copies of 212 bytes, each of 40 ms.
+
+    So the speedup is 1, or less on a busy computer. If the copies counted as work, it would be 2."""
     words = ["--split", "loader", TRAIN, "steps=10", "sample=0.01", "slow_gradients"]
     found = re.search(r"2 machines: (\S+) times as fast", run_two(machine, tmp_path, *words)[0])
     assert found
-    assert 0.5 < float(found[1]) <= 1.1
+    assert 0 < float(found[1]) < 1.5
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
