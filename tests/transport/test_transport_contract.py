@@ -305,6 +305,22 @@ async def test_exchanges_end_at_once_when_their_link_ends(rig: Rig) -> None:
     assert not a.transport.send_closed(1, Closed(0, 0))
 
 
+async def test_a_receiver_does_not_wait_for_vectors_that_were_lost_with_an_earlier_link(rig: Rig) -> None:
+    a, b = await rig.pair()
+    keys, vector = [K(0, 0), K(0, 1), K(0, 2)], torch.ones(4)
+    assert await loss_reasons(*(a.open(1, key, vector, None, atomic=False) for key in keys[:2])) == [None, None]
+    for key in keys[:2]:
+        a.transport.abort_on_next_link(1, key)
+    for member in (a, b):
+        for link in vars(member.transport)["_links"].values():
+            link.close("cut")
+    await a.recorder.until(lambda: a.recorder.links.count((1, "up")) > 1)
+    await b.recorder.until(lambda: b.recorder.links.count((0, "up")) > 1)
+    a.open(1, keys[2], vector, None, atomic=False)
+    handles = [b.open(0, key, None, torch.zeros(4), atomic=False) for key in keys]
+    assert await loss_reasons(*handles) == [LossReason.DECLINED, LossReason.DECLINED, None]
+
+
 async def test_the_last_control_message_before_stop_arrives(rig: Rig) -> None:
     a, b = await rig.pair()
     a.transport.send_closed(1, Closed(0, 9))

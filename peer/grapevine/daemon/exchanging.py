@@ -62,6 +62,8 @@ class LinkCarrier:
             if inbox is None and peer in effect.receive:
                 inbox = _buffer(self.inboxes, len(exchanges), effect.receive[peer], effect.dtype)
             handle = self._transport.exchange(peer, key, effect.send.get(peer), inbox, atomic=effect.atomic)
+            if peer in effect.send and not effect.atomic:
+                self._transport.abort_on_next_link(peer, key)
             exchanges.append(self._watch(peer, effect, handle, inbox))
         return exchanges
 

@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import time
 from abc import ABC, abstractmethod
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -43,6 +44,9 @@ FAULT_SECONDS: Final = (1.0, 60.0)
 #: While a link is forwarded, the peers try a direct one after each such pause.
 DIRECT_RETRY_SECONDS: Final = 30.0
 
+#: When a link is replaced, the transport aborts this many of the latest vectors that it has sent without a confirmation.
+MAX_UNCONFIRMED: Final = 64
+
 FLUSH_SECONDS: Final = 0.3
 """How long `stop` waits until a remote peer has read the last control messages."""
 
@@ -74,6 +78,7 @@ class Transport(ABC):
         self._links: dict[int, Link] = {}
         self._traffic: dict[int, Traffic] = {}
         self._oldest_valid = ExchangeKey(0, 0)  # exchanges before this one are over
+        self._unconfirmed: dict[int, deque[ExchangeKey]] = defaultdict(lambda: deque(maxlen=MAX_UNCONFIRMED))
         self._addresses: dict[int, list[str]] = {}  # the last two addresses of each peer, the newest one first
         self._connectors: dict[int, asyncio.Task[None]] = {}  # the tasks that keep a link to each peer
         self._faults: dict[int, _Fault] = {}
@@ -171,6 +176,12 @@ class Transport(ABC):
         else:
             link.open(exchange)
         return exchange
+
+    def abort_on_next_link(self, peer: int, key: ExchangeKey) -> None:
+        """Abort this exchange if the link is replaced. Call this for a vector that is not confirmed, and that is never sent again.
+
+        The old link may have lost the vector before the peer has opened the exchange. The peer would then wait for it on the new one."""
+        self._unconfirmed[peer].append(key)
 
     def advance(self, key: ExchangeKey) -> None:
         """End all exchanges with a smaller key than this one. They fail as STALE, also at a peer whose vector arrives later."""
@@ -311,6 +322,8 @@ class Transport(ABC):
         traffic.data_plane, traffic.forwarder = plane, session.forwarder
         link = Link(session, control, frames, self._listener, traffic, self._oldest_valid, local_control)
         self._links[peer] = link
+        for key in self._unconfirmed.pop(peer, ()):
+            link.send_abort(key, wire.ABORT_REASON_DECLINED)
         if over is not None:
             over.add_done_callback(lambda _: link.close("the connection ended"))
         try:
