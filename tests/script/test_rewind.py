@@ -203,6 +203,39 @@ def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(style: st
     assert len(glob.glob("out/*")) <= 1 or style == "numbered"
 
 
+@pytest.mark.parametrize("style", STYLES)
+def test_a_peer_that_falls_behind_keeps_its_newest_checkpoint_until_it_has_a_newer_one(style: str) -> None:
+    save, resume = STYLES[style]
+    with Peer() as peer:
+        peer.train(save, 1, 2)
+        peer.fall_behind()
+        peer.train(save, 3, 4)
+        peer.is_exact = True
+        peer.train(save, 5, 6)
+        assert resume() == 6
+        with peer.rewind.paused():
+            assert len(os.listdir("out") if os.path.isdir("out") else ()) <= 1 or style == "numbered"
+        peer.fall_behind()
+        peer.train(save, 7, 8)
+    with Peer("after all peers have stopped"):
+        assert resume() == 6
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_small_binary_file_does_not_replace_the_newest_checkpoint(is_restarted: bool) -> None:
+    if is_restarted:
+        with Peer() as peer:
+            peer.train(pruned_by_glob, 1, 2)
+    with Peer() as peer:
+        peer.train(pruned_by_name, 1, 2)
+        peer.fall_behind()
+        peer.train(pruned_by_name, 3, 4)
+        peer.is_exact = True
+        peer.train(lambda _: Path("loss.png").write_bytes(b"\0" * 100), 5, 6)
+        peer.rewind.finish()
+    assert load_numbered() == 2
+
+
 @pytest.mark.parametrize("is_complete", [True, False])
 def test_a_best_model_from_before_the_restart_is_used_if_it_is_complete(is_complete: bool) -> None:
     with Peer() as peer:

@@ -2,7 +2,8 @@
 
 A script that resumed from its own newest checkpoint would not match the log of the cluster. So the files that the run has created are
 hidden, and those that it has replaced come from their backups (journal.py). Nothing is moved on disk. While the script is behind,
-its changes of these files go to stand-ins, so a kill at any moment leaves the newest checkpoint in place.
+its changes of these files go to stand-ins, so a kill at any moment leaves the newest checkpoint in place. The same holds for a
+peer that falls behind without a restart: its script would prune the last checkpoint that has weights.
 
 These patches lie below those of stale_weights.py, and never see a write of wrong weights."""
 
@@ -13,7 +14,8 @@ import inspect
 import os
 import shutil
 import threading
-from collections.abc import Callable, Iterator
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from os import replace, unlink  # bound at import, because the script gets patched versions
@@ -33,6 +35,8 @@ from grapevine.system.own_process import print_notice
 MAX_PATHS: Final = 100_000
 #: A script may read all its samples at its start. After this many files, only those named like checkpoints are recorded.
 MAX_OTHER_INPUTS: Final = 10_000
+#: A new file replaces a checkpoint if it has at least this fraction of its size. A smaller one may be a plot.
+MIN_SIZE_RATIO: Final = 0.75
 
 
 class ScriptProgress(NamedTuple):
@@ -80,11 +84,13 @@ class FileRewind:
         self._inputs: set[Path] = set()  # what the script has read before its training, and the folders above
         self._prepared: set[Path] = set()  # what it has created before its training
         self._recreated: set[Path] = set()  # paths from the journal that were absent at the restart
+        self._written = OrderedDict[Path, None]()  # the paths last written with right weights, and the folders above
         self._stand_ins: dict[Path, Path] = {}
         self._open_files = WeakKeyDictionary[IO[Any], str]()  # with the paths of their stand-ins
         self._deleted: dict[Path, int] = {}  # what the script believes to have deleted, with the modification times
         self._saving: dict[Path, int] = {}
-        self._has_saved = self._has_warned = False
+        self._newer: dict[Path, int] = {}  # the binary files since the last of those deletions, with their calls
+        self._has_warned = False
         self._thread, self._pid = threading.local(), os.getpid()
 
     @contextmanager
@@ -143,7 +149,10 @@ class FileRewind:
                 self._hide(place)
 
     def confirm_saves(self) -> None:
-        """Record the files as complete after which the script has trained on."""
+        """Record the files as complete after which the script has trained on, and delete those that they replace."""
+        if self._newer and max(self._newer.values()) < self._progress().calls:
+            with self.paused():
+                self._apply_deletions()
         for place, call in [*self._saving.items()]:
             if call < self._progress().calls:
                 del self._saving[place]
@@ -154,13 +163,7 @@ class FileRewind:
         """Apply the changes that were held back, because the script has completed its training."""
         with self.paused():
             self._release()
-            if self._has_saved:
-                for place, modified_at in sorted(self._deleted.items(), reverse=True):
-                    with suppress(OSError):
-                        if is_folder(place):
-                            place.rmdir()
-                        elif modification_time(place) == modified_at:  # else native code has written a new file
-                            unlink(place)
+            self._apply_deletions()
 
     # the patched functions
 
@@ -214,7 +217,7 @@ class FileRewind:
             return old(path)
         folder = original(Path(os.path.realpath(path)))
         found = old(path if self._view.get(folder) and os.path.isdir(path) else self._visible(path))
-        if folder not in self._earlier and folder not in self._inputs:
+        if folder not in self._earlier and folder not in self._inputs and folder not in self._written:
             return found
         changed = {each.name: shown for each, shown in [*self._view.items()] if each.parent == folder}
         entries = {getattr(each, "name", each): each for each in found}
@@ -314,7 +317,8 @@ class FileRewind:
                 unlink(stand_in)
             return str(stand_in)
         if is_save and self._progress().calls and not self._is_behind() and os.getpid() == self._pid:
-            self._has_saved = True
+            if self._deleted and len(self._newer) < MAX_PATHS:
+                self._newer[place] = self._progress().calls
             self._release()
         self._record(place, is_save=is_save)
         return path
@@ -333,9 +337,12 @@ class FileRewind:
             return False
         key = original(place)
         is_known = (key in self._earlier or key in self._inputs) and key not in self._recreated
-        return is_known and self._is_behind() and os.path.lexists(place)
+        is_newer = (is_known and self._is_behind()) or (key in self._written and not self._progress().is_exact)
+        return is_newer and os.path.lexists(place)
 
     def _hide(self, place: Path) -> None:
+        if self._is_behind():
+            self._newer.clear()
         for each in tree(place):
             self._view[original(each)] = None
             self._names.add(each.name)
@@ -366,6 +373,20 @@ class FileRewind:
         hidden = self._journal.incomplete | {*map(original, self._deleted)}
         self._view = {path: None for path, shown in [*self._view.items()] if shown is None and path in hidden}
 
+    def _apply_deletions(self) -> None:
+        """Delete what the script believes to have deleted, if it has saved a checkpoint since."""
+        newer, self._newer = self._newer, {}
+        if _largest_binary(newer) < MIN_SIZE_RATIO * _largest_binary(self._deleted):
+            return
+        deleted, self._deleted = self._deleted, {}
+        for place, modified_at in sorted(deleted.items(), reverse=True):
+            with suppress(OSError):
+                if is_folder(place):
+                    place.rmdir()
+                elif modification_time(place) == modified_at:  # else native code has written a new file
+                    self._record(place)
+                    unlink(place)
+
     # the journal
 
     def _record(self, place: Path, *, is_save: bool = False, is_new_folder: bool = False) -> None:
@@ -375,6 +396,8 @@ class FileRewind:
         place = original(place)
         if is_new and place in self._earlier:
             self._recreated.add(place)
+        if is_new:
+            self._written.pop(place, None)
         if not ((self._is_writer or journal.is_standby) and progress.is_member and os.getpid() == self._pid):
             return
         with self._journaling():
@@ -394,6 +417,12 @@ class FileRewind:
                 journal.add("saving", place, progress.calls, progress.steps)
                 if self._is_writer:
                     self._saving[place] = progress.calls
+            if progress.is_exact:
+                for each in (place, *place.parents):
+                    self._written[each] = None
+                    self._written.move_to_end(each)
+                while len(self._written) > MAX_PATHS:
+                    self._written.popitem(last=False)
 
     @contextmanager
     def _journaling(self) -> Iterator[None]:
@@ -411,6 +440,16 @@ class FileRewind:
 
 def _in_current_folder(list_folder: Method) -> Method:
     return wraps(list_folder)(lambda path=".": list_folder(path))
+
+
+def _largest_binary(paths: Iterable[Path]) -> int:
+    """Return the size of the largest binary file among these paths, or 0."""
+    largest = 0
+    for path in [*paths]:
+        with suppress(OSError):
+            if (size := path.lstat().st_size) > largest and functions.is_binary(path):
+                largest = size
+    return largest
 
 
 def _ensure_folder(path: Path) -> None:
