@@ -67,3 +67,15 @@ def test_a_loop_continues_with_the_batches_after_a_position(name: str) -> None:
         assert found[steps - 1][-5:] == expected[steps - 1][-5:]
         if name not in ("stream", "own batches"):
             assert found[steps - 2] == found[steps - 3]
+
+
+def test_a_validation_on_the_training_set_has_data_after_the_training_has_ended() -> None:
+    batches, model, lengths = Batches(7, lambda: None), torch.nn.Identity(), []
+    with batches.active():
+        for _ in range(2):
+            model.train()
+            lengths.append(len([batches.samples_of_step() for _ in loader()]))
+            batches.end()
+            model.eval()
+            lengths.append(len([*loader()]))
+    assert lengths == [len(loader()), len(loader()), 0, len(loader())]

@@ -333,7 +333,7 @@ class Batches:
 
     def _stops(self, source: Source) -> bool:
         """Return whether the script gets no more data from this source, because the training is complete."""
-        if not (self._has_ended and source.is_training and torch.is_grad_enabled()):
+        if not (self._has_ended and source.is_training and torch.is_grad_enabled()) or self._evaluates(source):
             return False
         self.num_empty_passes += 1
         if self.num_empty_passes > MAX_EMPTY_PASSES:
@@ -343,8 +343,10 @@ class Batches:
     # parts
 
     def _trains_with(self, progress: Progress) -> bool:
-        is_evaluation = self._modes.is_evaluation and not progress.source.ignores_mode
-        return progress.is_training and not is_evaluation and torch.is_grad_enabled()
+        return progress.is_training and not self._evaluates(progress.source) and torch.is_grad_enabled()
+
+    def _evaluates(self, source: Source) -> bool:
+        return self._modes.is_evaluation and not source.ignores_mode
 
     def _is_skipped(self, progress: Progress) -> bool:
         """Return whether the next batch that a pass requests is a placeholder.

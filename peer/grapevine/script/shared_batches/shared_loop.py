@@ -414,6 +414,9 @@ class SplitLoop:
         if not has_model:
             self.gradients.whole_loss = ()
             raise TrainingComplete
+        print_notice(
+            "the other machines have finished; this one has their final model, and its remaining epochs are empty"
+        )
         self.batches.end()
 
     def _take_result(self, result: Summed) -> Sum:
