@@ -156,8 +156,7 @@ async def _run_workers(
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
-        is_interrupted = stopped.is_set() or code == 128 + signal.SIGINT
-        if not is_interrupted and (reload := Reload.load(Path(files))) is not None:
+        if not stopped.is_set() and code != 128 + signal.SIGINT and (reload := Reload.load(Path(files))) is not None:
             return reload
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
