@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.wire.encoding import Amount
 
@@ -72,9 +72,10 @@ class Joined(NamedTuple):
 
 
 class Others(NamedTuple):
-    """The number of other machines has changed."""
+    """The number of other machines has changed. departure: why it has fallen, if that is known."""
 
     num_others: int
+    departure: Literal["", "ended", "lost"] = ""
 
 
 class Save(NamedTuple):

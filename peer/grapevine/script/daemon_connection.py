@@ -36,6 +36,7 @@ from grapevine.system.own_process import print_notice
 #: If no machine has answered after this many seconds, a line informs the user.
 SILENT_SECONDS: Final = 30.0
 LENT: Final = "lent "
+DEPARTURES: Final = {"": "", "ended": "a peer has ended its script; ", "lost": "a peer is lost; "}
 ROUNDED: Final = (
     "the machines exchange 8 bits for each value, to save time on slow links; --full-precision forbids this"
 )
@@ -198,9 +199,9 @@ class DaemonConnection:
                     self.must_export = True
                 case Frozen():
                     self.on_frozen(message)
-                case Others(num_others):
+                case Others(num_others, departure):
                     if num_others != self.num_others:
-                        cause = "a peer has left or is lost; " * (num_others < self.num_others)
+                        cause = DEPARTURES[departure] * (num_others < self.num_others)
                         print_notice(f"{cause}connected to {_peers(num_others)} now")
                     self.num_others = num_others
                 case _:

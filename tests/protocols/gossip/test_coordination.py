@@ -169,6 +169,17 @@ def test_a_barrier_closes_only_when_all_peers_have_finished() -> None:
     assert all(cluster.peers[i].decide(True, 1.0)[0] is CloseReason.BARRIER for i in range(5))
 
 
+def test_a_peer_that_has_announced_its_exit_has_ended_and_is_not_lost() -> None:
+    cluster = Cluster(ring(4))
+    assert not cluster.peers[0].departure(range(4))
+    cluster.peers[1].announce(State.DRAINING, 1.0)
+    cluster.deliver()
+    for killed, departure in ((1, "ended"), (3, "lost")):
+        cluster.kill(killed)
+        cluster.deliver()
+        assert cluster.peers[0].departure(range(4)) == departure
+
+
 def test_no_peer_waits_for_a_killed_one_although_only_its_neighbors_lost_a_link() -> None:
     cluster = Cluster(ring(8))
     cluster.kill(4)

@@ -181,12 +181,14 @@ class GossipPeer(Peer):
     async def _report_others(self) -> None:
         """Send the number of other machines to the script whenever it changes, and count what is missing. Never returns."""
         await self._has_started.wait()
-        before = self.num_ready()
+        coordination = self.control.coordination
+        before = coordination.ready()
         while True:
             await asyncio.sleep(COUNT_SECONDS)
             self._sites.update()
-            if (now := self.num_ready()) != before and not self._link_to_script.has_ended:
-                self._script.send(Others((before := now) - 1))
+            if len(now := coordination.ready()) != len(before) and not self._link_to_script.has_ended:
+                self._script.send(Others(len(now) - 1, coordination.departure(before)))
+            before = now
 
     # the figures
 

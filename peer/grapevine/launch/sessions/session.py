@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import secrets
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -291,15 +291,17 @@ class Sharing:
         return calling
 
 
-def _report_others(host: BasePeer, loop: LoopLink, before: int) -> None:
-    """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has."""
+def _report_others(host: BasePeer, loop: LoopLink, before: int, peers: Sequence[int] = ()) -> None:
+    """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has.
+    peers: those that were ready at the last call."""
+    coordination = host.control.coordination
     now = max(host.num_ready() - 1, 0)
     if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count
         now = min(now, len(loop.stepping.steps.links))
     if now != before:
-        loop.send(Others(now))
+        loop.send(Others(now, coordination.departure(peers)))
     if host.state in ("starting", "ready", "training"):
-        asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now)
+        asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now, coordination.ready())
 
 
 def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:

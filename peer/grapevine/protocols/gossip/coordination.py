@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
@@ -302,6 +302,13 @@ class Coordination:
             and self._begins_alike(member)
             and (slot == self.peer or self.is_alive(slot))
         ]
+
+    def departure(self, peers: Collection[int]) -> Literal["", "ended", "lost"]:
+        """Return why some of these peers no longer train. Empty if their records show no reason."""
+        silent = [slot for slot in peers if slot != self.peer and not self.members.has_left(slot)]
+        if not all(map(self.is_alive, silent)):
+            return "lost"
+        return "ended" if any(map(self.members.has_left, peers)) else ""
 
     def _begins_alike(self, member: Member) -> bool:
         own = self.members.own
