@@ -7,11 +7,13 @@ As a program, this file is the command `grapevine` with such a planner."""
 
 from __future__ import annotations
 
+import math
 import runpy
 from typing import Final
 
-from grapevine.protocols.shared_calls import planning
+from grapevine.protocols.shared_calls import planning, step_choice
 from grapevine.protocols.shared_calls.retries import Retries
+from grapevine.script.shared_calls.profile.step_timer import CONTENTION
 
 #: A model that sleeps for at least this long in each call stays shared. Shorter calls get the usual decisions.
 MIN_CALL_SECONDS: Final = 0.03
@@ -20,15 +22,26 @@ MIN_CALL_SECONDS: Final = 0.03
 class SteadyRetries(Retries):
     """Assumes that a shared call takes at most half as long as a whole one."""
 
-    def shares(self, num_laps: int, num_shared: int, shared: float, whole: float, slowest: float, lag: float) -> bool:
-        if whole >= MIN_CALL_SECONDS:
+    def shares(
+        self,
+        num_laps: int,
+        num_shared: int,
+        shared: float,
+        whole: float,
+        slowest: float,
+        lag: float,
+        credit: float = math.inf,
+    ) -> bool:
+        is_step = credit < math.inf
+        if whole >= MIN_CALL_SECONDS * (CONTENTION if is_step else 1):
             shared = min(shared, whole / 2)
-        return super().shares(num_laps, num_shared, shared, whole, slowest, lag)
+        return super().shares(num_laps, num_shared, shared, whole, slowest, lag, credit)
 
 
 def install() -> None:
-    assert vars(planning)["Retries"] in (Retries, SteadyRetries)
-    vars(planning).update(Retries=SteadyRetries)
+    for module in (planning, step_choice):
+        assert vars(module)["Retries"] in (Retries, SteadyRetries)
+        vars(module).update(Retries=SteadyRetries)
 
 
 if __name__ == "__main__":

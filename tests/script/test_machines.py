@@ -204,6 +204,8 @@ def test_the_summary_the_log_and_the_traces_describe_the_run(machine: Start, tmp
     assert 8 * 3 * 16 * 0.004 < total < time.monotonic() - began
     assert int(re.findall(r": 8 steps in .* computed (\d+)%", output)[0]) >= 70, "generation is whole"
     assert "the loss of the last backward pass" in output
+    assert re.search(r"speedup of the whole command: [\d.]+ \(", output), output
+    assert "is lost" not in output
     assert all(f'"{key}": "{name}"' in output for key in ("event", "name") for name in ("plan", "leader")), output
 
 
@@ -314,7 +316,6 @@ for address in sys.argv[1:]:
     with grapevine.join(model, optimizer, address, min_peers=2, metrics_port=-1) as cluster:
         train(model, optimizer, steps=30)
         assert cluster.is_connected and cluster.steps == 30
-    print(*cluster.summary())
     assert functions() == before
 """
 
@@ -329,6 +330,7 @@ def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(mach
         assert one == pytest.approx(other, abs=1e-5), outputs
     shares = [int(each) for each in re.findall(r"this one computed (\d+)%", "".join(outputs))]
     assert [share < 90 for share in shares] == [True] * 4, outputs
+    assert "speedup of the whole `with` block: " in outputs[1], outputs
 
 
 #: Saves its model after each step. The late machine begins when the first one is far ahead.

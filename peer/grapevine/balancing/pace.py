@@ -132,6 +132,14 @@ class Pace:
         return max(seconds - self._waited + self._batches_alone * alone - self._batches_own * whole, 0.0) / seconds
 
     @property
+    def saved_seconds(self) -> float | None:
+        """How much sooner than alone the steps have ended. None if one machine would have made other steps."""
+        is_different = self.is_whole or self._counts_samples or self.has_unequal_sites or self.has_copied
+        if is_different or self.num_machines == 1 or len(self._steps) < MIN_STEPS:
+            return None
+        return (self.whole_gain - 1) * (self._last_at - self._first_at)
+
+    @property
     def has_shared(self) -> bool:
         """Whether other machines have computed samples of this one's steps."""
         return self._own < self._all

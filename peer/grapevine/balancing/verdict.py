@@ -21,6 +21,12 @@ def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float
     return f"{num_steps} step{'s' * (num_steps != 1)} in {seconds:.1f} s{share}"
 
 
+def total_sentence(what: str, seconds: float, saved: float) -> str:
+    """what: the measured part of the program. saved: how many more seconds one machine would have needed; it can be negative."""
+    alone = max(seconds + saved, 0.0)
+    return f"speedup of {what}: {alone / seconds:.2f} ({seconds:.1f} s; an estimated {alone:.1f} s without Grapevine)"
+
+
 def gain_sentences(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
     """reason: why the gain is poor, or empty. counts_samples: more machines give more samples, not shorter steps."""
     unit = "times as many samples as" if counts_samples else "times as fast as"

@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from grapevine.balancing.verdict import total_sentence
 from grapevine.channel.journal_place import JournalPlace
 from grapevine.channel.messages import FOR_CALLS, Interrupt
 from grapevine.channel.reached import Reached
@@ -94,6 +95,8 @@ class Cluster:
         self._scope = None if optimizers is None else JoinScope(models, optimizers)
         self.num_cores = 0
         self.began_at = time.monotonic()  # of the command
+        self.start_seconds = 0.0  # the part of its start that the script would not have alone
+        self._total: list[str] | None = None  # the sentence about the whole command, after `close`
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
         self._folder = folder
@@ -230,14 +233,19 @@ class Cluster:
 
     def _connect(self) -> Exchanges:
         if self._exchanges is None:
+            began = time.monotonic()
             exchanges = Exchanges(self._connection, self._daemon.join().peer, adopts=self._optimizers is not None)
+            self.start_seconds += time.monotonic() - began
             exchanges.gain.min_batch_norm, exchanges.on_reply, exchanges.on_behind = (
                 self._request.min_batch_norm,
                 self._see_reply,
                 self._fall_behind,
             )
             exchanges.gain.sheet.backdate(self.began_at)
-            exchanges.gain.num_local = self._request.num_loops
+            request = self._request
+            exchanges.gain.num_local = request.num_loops
+            is_local_run = request.seed is not None and request.num_loops > 1
+            exchanges.gain.bypass.is_allowed = is_local_run and request.checkpoint is None and not self._number
             self._exchanges, exchanges.ratio = exchanges, self._request.compress_ratio
         return self._exchanges
 
@@ -254,6 +262,9 @@ class Cluster:
     def _begin(self) -> None:
         self._before_first_step()
         self._begin_skipping()
+        models = self._hooks.parts[2].modules.alive()
+        if self.num_cores and not accelerators_of(each for model in models for each in model.parameters()):
+            self._connect().gain.timer.thread_ratio = self.num_cores / self._num_threads
         if self._scope is not None:
             self._scope.record_tensors()
         if self._sources is not None:
@@ -393,15 +404,29 @@ class Cluster:
 
     def summary(self) -> list[str]:
         """Return sentences about the steps, the gain and the loss. There are none if the script has made no step."""
+        total = self._describe_total(self._saved_seconds()) if self._total is None else self._total
         if self._split is not None:
-            return self._split.summary()
+            return [*self._split.summary(), *total]
         if not self._hooks.has_trained:
             return []
         loss, what = self._hooks.loss, "backward pass" if self._hooks.has_partial_loss else "step"
         return [
             *self._connect().gain.summary(),
+            *total,
             *([] if loss is None else [f"the loss of the last {what} is {loss:.4g}"]),
         ]
+
+    def _saved_seconds(self) -> float | None:
+        if self._split is not None:
+            return self._split.pace.saved_seconds
+        return self._connect().gain.saved_seconds if self._hooks.has_trained else None
+
+    def _describe_total(self, saved: float | None, end_seconds: float = 0.0) -> list[str]:
+        """Return the sentence about the speedup with the start and the end, if it is known."""
+        if saved is None:
+            return []
+        what = "the whole command" if self._optimizers is None else "the whole `with` block"
+        return [total_sentence(what, time.monotonic() - self.began_at, saved - self.start_seconds - end_seconds)]
 
     def _failure(self) -> ClusterError | None:
         """Return why a loop that ends now lacks the result of the training."""
@@ -417,6 +442,7 @@ class Cluster:
         if os.getpid() != self._pid or _active is not self:
             return
         _active = failure = None
+        closed_at, saved = time.monotonic(), self._saved_seconds()
         if isinstance(self._split, GossipLoop):
             self._split.close(is_complete=is_complete)
             failure = self._failure()
@@ -443,6 +469,7 @@ class Cluster:
         if is_complete and self._daemon.is_open:
             self._daemon.finish(lambda: None)
         self._daemon.close()
+        self._total = self._describe_total(saved, time.monotonic() - closed_at)
         if failure is not None and is_complete and not stop_signals.received:
             raise failure
 

@@ -12,6 +12,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +24,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.own_process import command
+from grapevine.system.own_process import command, print_notice
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
 LEAVE_SECONDS: Final = 10.0
@@ -37,11 +38,15 @@ class JoinedCluster(Cluster):
     daemon: subprocess.Popen[str]
 
     def close(self, *, is_complete: bool = True) -> None:
+        is_summarized = is_complete and self._total is None and os.getpid() == self._pid
         try:
             super().close(is_complete=is_complete)
         finally:
             if os.getpid() == self._pid:
                 _wait_for(self.daemon)
+        if is_summarized:
+            for sentence in self.summary():
+                print_notice(sentence)
 
 
 def _wait_for(daemon: subprocess.Popen[str]) -> None:
@@ -108,6 +113,7 @@ def join(
 
     config: a file with options. All other keywords are the options of `grapevine run` (docs/reference/options.md), by their Python names.
     For instance, `min_peers=2` waits for a second machine, and `algorithm="dpsgd", peers=4` selects gossip. Raises ClusterError."""
+    began_at = time.monotonic()
     models = _as_models(model)
     options.update(min_peers=min_peers, secret_file=secret_file, certificates=certificates, metrics_port=metrics_port)
     options.update(preset=preset, listen=listen, whole_batches=whole_batches, local_steps=local_steps)
@@ -131,7 +137,9 @@ def join(
             listener, request = _read_answer(daemon.stdout.readline())
         cluster = JoinedCluster(listener, 0, request, optimizers, models=models)
         cluster.daemon = daemon
+        cluster.began_at = began_at
         cluster.activate()
+        cluster.start_seconds = time.monotonic() - began_at
     except BaseException:
         if cluster is not None:
             cluster.close(is_complete=False)

@@ -37,6 +37,7 @@ from grapevine.system.quick_imports import quick_imports
 try:
     with quick_imports():
         import grapevine.system.torch_internals  # noqa: F401
+    import_seconds = time.process_time()  # a script needs them alone too
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
@@ -261,6 +262,8 @@ def main() -> NoReturn:
             stack.enter_context(children.watched())
             stack.enter_context(stop_signals.noticed_signals(receipts))
             cluster.activate()
+            own_start = time.time() - LAUNCHED_AT if unused else time.monotonic() - cluster.began_at
+            cluster.start_seconds = max(own_start - import_seconds, 0.0)
             run(words, is_module=kind == "module")
             code = 0
         except BaseException as error:

@@ -5,6 +5,7 @@ Samplers, seeds and worker processes are those of torch. Like torch_internals.py
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -15,6 +16,9 @@ from grapevine.system.torch_internals import MultiProcessIterator, SingleProcess
 
 class Feed(Protocol):
     """Provides the batches of one iterator."""
+
+    def timed(self) -> AbstractContextManager[None]:
+        """Return a context for the time in which the script waits for a batch."""
 
     def restart(self, base_seed: int) -> None:
         """Begin an epoch with worker processes."""
@@ -54,7 +58,8 @@ class _InProcess(_Pinning, SingleProcessIterator):  # type: ignore[misc]
         super().__init__(loader)
 
     def _next_data(self) -> Any:
-        return self._feed.fetch(self._dataset_fetcher, self._next_index(), self._pin)
+        with self._feed.timed():
+            return self._feed.fetch(self._dataset_fetcher, self._next_index(), self._pin)
 
 
 class _WithWorkers(_Pinning, MultiProcessIterator):  # type: ignore[misc]
@@ -85,5 +90,6 @@ class _WithWorkers(_Pinning, MultiProcessIterator):  # type: ignore[misc]
         return super()._get_data() if result is None else (self._rcvd_idx, result)
 
     def _next_data(self) -> Any:
-        result = super()._next_data()
+        with self._feed.timed():
+            result = super()._next_data()
         return self._feed.deliver(self._rcvd_idx - 1, result)

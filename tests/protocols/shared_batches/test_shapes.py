@@ -39,7 +39,7 @@ def of_batches(batch: int) -> Planner:
 
 def of_calls(batch: int) -> Planner:
     before = Plan()
-    history: History = {}
+    history = History()
 
     def plan(speeds: dict[int, float]) -> Sizes:
         nonlocal before

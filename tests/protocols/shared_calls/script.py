@@ -190,6 +190,8 @@ class Script:
                 with self._timed("shards"):
                     own += call.gradient(call.sources.get(exchanges.slot, []), 2)
                 self._kinds[0].costs.backward += time.monotonic() - began
+                if rows := call.sources.get(exchanges.slot):
+                    exchanges.gain.add_shard(self._kinds[0], len(rows) / ROWS, time.monotonic() - began)
             elif exchanges.is_exact:
                 weights.grad[:USED] += call.gradient(range(ROWS), 2)
                 exchanges.gain.add_whole_backward(time.monotonic() - began)

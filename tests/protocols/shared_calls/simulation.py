@@ -97,6 +97,8 @@ class Simulation(io.TextIOBase):
             process.script.slowness = slowness
             self.running[slot], self.is_restarting = process, False
             self.processes.append(process)
+            if machine is not None:
+                process.exchanges.gain.num_local = self.running[machine].exchanges.gain.num_local = 2
             if self.checkpoint_seconds and machine is None:
                 process.use_checkpoints()
             self.connect()

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grapevine.protocols.shared_calls.messages import Cost, Obstacle, Plan, Status
-from grapevine.protocols.shared_calls.planning import Network, divide_rows, make_plan
+from grapevine.protocols.shared_calls.planning import History, Network, divide_rows, make_plan
 
 #: Both passes take 0.3 s on a machine with the rate 1.
 COST = Cost(120, 1, 1.0, 0.3, 0.0, 2.0, 1e3, 1e6)
@@ -27,7 +27,7 @@ def plan(
         slot: Status(costs={1: cost._replace(rate=rate, whole_seconds=cost.whole_seconds / rate)})
         for slot, rate in enumerate(rates)
     }
-    return make_plan(statuses, [*statuses] if ready is None else ready, network, before or Plan(), {})
+    return make_plan(statuses, [*statuses] if ready is None else ready, network, before or Plan(), History())
 
 
 def test_equal_machines_get_equal_shards() -> None:

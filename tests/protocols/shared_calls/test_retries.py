@@ -54,7 +54,7 @@ def test_a_retry_waits_once_for_a_slower_machine_that_is_behind(monkeypatch: pyt
     simulation = prepare(Schedule(Job(steps=200, validate_every=999), (2.0, 1.0)))
     simulation.run(200)
     slow, fast = (set(each.script.shared_at) for each in simulation.processes)
-    assert max(slow) > 30
+    assert max(slow) > 10
     assert len(fast - slow) <= 1
 
 
@@ -62,7 +62,7 @@ def test_a_retry_waits_once_for_a_slower_machine_that_is_behind(monkeypatch: pyt
 @pytest.mark.parametrize("accumulation", [1, 3])
 def test_nobody_waits_for_a_process_that_begins_to_rest(monkeypatch: pytest.MonkeyPatch, accumulation: int) -> None:
     compute = Script.compute
-    monkeypatch.setattr(Script, "compute", lambda self, passes: compute(self, passes * (1 if passes == 1 else 9)))
+    monkeypatch.setattr(Script, "compute", lambda self, passes: compute(self, passes * (1 if passes in (1, 2) else 9)))
     simulation = prepare(
         Schedule(Job(steps=40, accumulation=accumulation, validate_every=999), (1.0, 1.0), num_copies=1)
     )
@@ -83,7 +83,7 @@ def test_the_wait_for_a_straggler_does_not_count_as_the_link(slowness: float) ->
 
 def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[int]:
     """Return which calls two machines share if their measurements never change."""
-    history: History = {}
+    history = History()
     plan, shared = Plan(), list[int]()
     for number in range(num_calls):
         status = Status(costs={1: cost._replace(num_laps=5 + number, num_shared=5 + len(shared))})
@@ -108,15 +108,14 @@ def test_no_whole_call_is_tried_if_a_machine_lacks_the_memory() -> None:
 
 
 @pytest.mark.slow
-def test_a_retry_finds_that_whole_calls_were_only_slow_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sharding_ends_if_whole_calls_were_only_slow_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a GPU that a batch does not fill, a shard takes as long as a whole batch."""
     compute = Script.compute
     monkeypatch.setattr(Script, "compute", lambda self, _: compute(self, 1 if self.exchanges.gain.steps > 1 else 9))
     simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=0.005))
     simulation.run(200)
     shared = set(simulation.processes[0].script.shared_at)
-    assert shared >= set(range(10, 50))
-    assert len(shared - set(range(250))) <= 12
+    assert 4 <= len(shared) <= 36
 
 
 def test_a_link_that_is_known_to_be_too_slow_gets_no_retry() -> None:

@@ -6,16 +6,21 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from torch.utils.data import DataLoader
 
+from grapevine.balancing.verdict import total_sentence
 from grapevine.members.script_status import LIMITS
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import Message, Plan, Shards, Totals, View
 from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.loading.feed import BatchFeed
+from grapevine.script.shared_calls.loading.skipping import LoaderHistory
 from grapevine.script.shared_calls.profile.advice import CURES
 from grapevine.script.shared_calls.profile.gain import Gain
 from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import Recipe
+from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
 from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
+from grapevine.system.loader_internals import fed_iterator
 
 
 @pytest.fixture
@@ -102,7 +107,7 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
         ({"shards": 1, "link gradients": 3}, Plan(), 1.0, "or accumulation"),
         ({"whole 1": 4, "script": 1}, Plan({}, {1: "gradients"}), 0.1, "expect a gain of up to 2.5"),
         ({"whole 1": 1, "script": 5}, Plan({}, {1: "rows"}), 0.1, "--min-batch-norm"),
-        ({"shards": 3, "script": 2, "waiting": 1}, Plan(), 0.1, "--split loader"),
+        ({"shards": 3, "script": 2, "waiting": 1}, Plan(), 0.1, "every machine repeats that"),
         ({"shards": 1, "optimizer": 2, "script": 1}, Plan(), 0.1, "a fused optimizer"),
         ({"shards": 1, "codec": 2, "link gradients": 1}, Plan(), 1.0, "on a fast link"),
     ],
@@ -145,3 +150,126 @@ def test_latency_is_named_if_it_explains_the_time_on_the_link(
     gain.report_at_once()
     assert gain.report()[1].limit == limit
     assert ("40 ms for each round trip" in gain.reason()) == (limit == "latency")
+
+
+def started(*kinds: Kind, plan: Plan | None = None) -> Gain:
+    """Return the measurement of the first of two processes of a host."""
+    gain = Gain(0)
+    gain.kinds, gain.num_local = [*kinds], 2
+    gain.begin()
+    gain.see(View(plan or Plan(), num_machines=2))
+    return gain
+
+
+def kind_of(number: int, label: str, obstacle: str = "") -> Kind:
+    kind = Kind(number, label, 0)
+    kind.recipe, kind.costs.trained_bytes, kind.last_step = Recipe(obstacle), 1000, 99
+    return kind
+
+
+def make_step(gain: Gain, clock: SimpleNamespace, seconds: dict[str, float]) -> None:
+    for account, each in seconds.items():
+        with gain.sheet.on(account):
+            clock.now += each
+    gain.steps += 1
+    gain.step()
+
+
+@pytest.mark.parametrize("largest", ["whole 1", "whole 2", "link results", "sharing"])
+@pytest.mark.parametrize(("loader", "option"), [(0.1, "use --split loader"), (0.0, "with grapevine.part")])
+def test_the_advice_names_the_outer_module_that_cannot_be_sharded(
+    clock: SimpleNamespace, largest: str, loader: float, option: str
+) -> None:
+    outer, inner = kind_of(1, "Detector", ARGUMENTS), kind_of(2, "Backbone")
+    gain = started(outer, inner, plan=Plan({}, {2: "short"}))
+    with gain.calling(outer, 1), gain.calling(inner, 1):
+        gain.add("loader", loader)
+    make_step(gain, clock, {"whole 1": 1, "whole 2": 1, largest: 3})
+    assert f"Detector can't be divided: {ARGUMENTS}; " in gain.reason()
+    assert option in gain.reason()
+    assert ("--split loader" in gain.reason()) == bool(loader)
+
+
+@pytest.mark.parametrize(("loader", "is_advised"), [(0.0, False), (0.5, False), (3.0, True)])
+def test_splitting_the_loader_is_advised_only_if_loading_is_slow(
+    clock: SimpleNamespace, loader: float, is_advised: bool
+) -> None:
+    gain = started(kind_of(1, "Net"))
+    gain.add("loader", loader)
+    gain.add("alone", 4)
+    make_step(gain, clock, {"shards": 2, "script": 4})
+    assert gain.reason().startswith("67% of the steps' time goes to loading")
+    assert ("--split loader" in gain.reason()) == is_advised
+
+
+def test_the_time_in_a_loader_is_measured(clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch) -> None:
+    def collate(samples: list[int]) -> list[int]:
+        clock.now += 2
+        return samples
+
+    monkeypatch.setattr("grapevine.script.shared_calls.loading.feed.time", clock)
+    loader, skipping = DataLoader([1], collate_fn=collate), Mock(is_behind=False)  # type: ignore[arg-type,var-annotated]
+    next(fed_iterator(loader, BatchFeed(loader, LoaderHistory("", "", 0), lambda: skipping, None)))
+    skipping.exchanges.gain.add.assert_called_once_with("loader", 2)
+
+
+def test_a_negligible_part_is_not_named_as_the_cause(clock: SimpleNamespace) -> None:
+    gain = started(kind_of(1, "Net"), plan=Plan({}, {1: "rows"}))
+    make_step(gain, clock, {"whole 1": 0.001, "script": 1})
+    assert gain.reason().startswith("100% of the steps' time goes to loading and the rest")
+
+
+@pytest.mark.parametrize(("link", "cause"), [(3.0, "the exchanges cost too much"), (0.1, "takes 2.0 times as long")])
+def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
+    clock: SimpleNamespace, link: float, cause: str
+) -> None:
+    kind = kind_of(1, "Net")
+    kind.costs.work, kind.costs.efficiency, kind.costs.laps.paces["whole"] = 1, 0.5, 1.0
+    kind.costs.laps.shared_accounts.update({"shards": 1.0, "link results": link})
+    gain = started(kind, plan=Plan({}, {1: "short"}))
+    make_step(gain, clock, {"whole 1": 1})
+    assert cause in gain.reason()
+
+
+@pytest.mark.parametrize("step_seconds", [0.1, 3.0, 25.0])
+def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
+    clock: SimpleNamespace, capsys: pytest.CaptureFixture[str], step_seconds: float
+) -> None:
+    gain, view = started(kind_of(1, "Net", ARGUMENTS)), View(num_machines=2)
+    make_step(gain, clock, {"trials": 30})
+    gain.see(view)
+    assert not capsys.readouterr().err
+    while clock.now + step_seconds < 60:
+        make_step(gain, clock, {"whole 1": step_seconds})
+        gain.see(view)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "2 machines: 1.0 times as fast" in line
+    assert "Net can't be divided" in line
+
+
+def test_the_share_counts_time_if_only_a_small_module_is_sharded(clock: SimpleNamespace) -> None:
+    outer, inner = kind_of(1, "Net", ARGUMENTS), kind_of(2, "Head")
+    gain, inner.costs.num_shared = started(outer, inner), 1
+    gain.add_rows(500, 1000, is_training=True)
+    gain.add_shard(inner, 0.5, 1.0)
+    make_step(gain, clock, {"whole 1": 8, "shards": 1})
+    assert "this one computed 90% of the model's work" in next(gain.summary())
+
+
+def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(clock: SimpleNamespace) -> None:
+    gain = Gain(0)
+    for account, seconds in {"start": 5, "trials": 2, "start waiting": 1}.items():
+        with gain.sheet.on(account):
+            clock.now += seconds
+    gain.begin()
+    gain.see(View(num_machines=2))
+    make_steps(gain, clock, 10, alone=2.0)
+    with gain.sheet.on("trials"):  # of the final evaluation
+        clock.now += 2
+    assert gain.gain == pytest.approx(2.0)
+    assert gain.saved_seconds == pytest.approx(5.0)
+    assert total_sentence("the whole command", clock.now, 5.0) == (
+        "speedup of the whole command: 1.25 (20.0 s; an estimated 25.0 s without Grapevine)"
+    )
+    gain.interrupt()
+    assert gain.saved_seconds is None

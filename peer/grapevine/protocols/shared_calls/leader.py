@@ -79,7 +79,7 @@ class Leader:
     def __init__(self, slot: int, options: Options, send: Callable[[int, Message], object]) -> None:
         self.options = options
         self.plan = Plan()
-        self._history: History = {}
+        self._history = History()
         self._agreement = Agreement()
         self._slot = slot
         self._send = send

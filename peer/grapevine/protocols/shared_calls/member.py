@@ -137,6 +137,7 @@ class Member:
             lacks_memory=ask.lacks_memory,
             has_ended=ask.until == "end",
             costs=self.status.costs if ask.costs is None else ask.costs,
+            step=ask.step or self.status.step,
         )
         self._copying.see(ask)
         for encoded in split(ask.data):

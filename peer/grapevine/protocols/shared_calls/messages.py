@@ -184,6 +184,25 @@ class Cost(NamedTuple):
     num_shared: Number = 0
     obstacle: Obstacle = "short"
     label: str = ""  # of its module
+    is_in_step: bool = False  # whether it is a training call, or most steps have it
+
+
+class StepCost(NamedTuple):
+    """What a peer has measured of whole steps.
+
+    Attributes:
+        replicated_seconds: The duration of a step without sharding; 0 if it is unknown.
+        sharded_seconds: The same with sharding.
+        credit: How many seconds experiments with sharding may still lose.
+        evaluation: The fraction of the time that goes to shardable calls outside the steps.
+    """
+
+    replicated_seconds: Amount = 0.0
+    sharded_seconds: Amount = 0.0
+    num_steps: Number = 0
+    num_sharded: Number = 0
+    credit: Amount = 0.0
+    evaluation: Amount = 0.0
 
 
 class Plan(NamedTuple):
@@ -232,6 +251,7 @@ class Status(NamedTuple):
     leader: Number = -1
     steady: tuple[Number, ...] = ()
     costs: dict[Number, Cost] = {}  # noqa: RUF012
+    step: StepCost = StepCost()
 
     @property
     def is_steady(self) -> bool:
@@ -337,7 +357,7 @@ class Ask(NamedTuple):
     cached: the last entry that the script has. vector: the file of the vector for a large sum. is_half: whether that has bfloat16.
     saved: the file of the state in `Offer`. data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and
     `Shards`, `Offer`, `Fact`, `Mark` or `Notice`. kind: of the call at `position`, if the script is about to compute it.
-    costs, totals: None if they have not changed. lead: the state that ends a fast-forward must be this many training calls ahead."""
+    costs, step, totals: None if they have not changed. lead: the state that ends a fast-forward must be this many training calls ahead."""
 
     position: Position
     until: Literal["", "entry", "step", "end"] = ""
@@ -346,6 +366,7 @@ class Ask(NamedTuple):
     is_exact: bool = True
     loaded: Position = ()
     costs: dict[Number, Cost] | None = None
+    step: StepCost | None = None
     totals: Totals | None = None
     lacks_memory: bool = False
     vector: str = ""

@@ -1,18 +1,20 @@
 """Calculates from measured times which machines share which kind of call.
 
-A call is shared unless that can't pay even at best. Then its measured times decide (retries.py)."""
+A call is shared unless that can't pay even at best. Then measured times decide: those of whole steps (step_choice.py), and its own
+(retries.py)."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
 from functools import lru_cache, partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from grapevine.balancing.shards import Divisions, divide
 from grapevine.protocols.shared_calls.log import NEAR_SECONDS
 from grapevine.protocols.shared_calls.messages import Cost, Division, Obstacle, Plan, Status
 from grapevine.protocols.shared_calls.retries import MARGIN, Retries
+from grapevine.protocols.shared_calls.step_choice import StepChoice, Verdict
 
 #: No exchange takes less than so many seconds besides the round trip.
 EXCHANGE_SECONDS: Final = 0.002
@@ -20,9 +22,21 @@ EXCHANGE_SECONDS: Final = 0.002
 ROUNDING: Final = 1.25
 #: The shards change if a call would otherwise take so much longer, as a fraction.
 IMBALANCE: Final = 0.04
+#: Further processes of a host keep running only for evaluations if these take at least this fraction of the time.
+EVALUATION_SHARE: Final = 0.2
 
-#: The earlier teams and the retries for each kind of call.
-History: TypeAlias = dict[int, tuple[Divisions[dict[int, float]], Retries]]
+
+class History:
+    """The leader's earlier decisions.
+
+    Attributes:
+        kinds: The teams and the retries of each kind of call.
+        steps: The choice for whole steps.
+    """
+
+    def __init__(self) -> None:
+        self.kinds: dict[int, tuple[Divisions[dict[int, float]], Retries]] = {}
+        self.steps = StepChoice()
 
 
 class Network(NamedTuple):
@@ -55,20 +69,53 @@ def make_plan(
 ) -> Plan:
     """Return the next plan. statuses: of all machines that run their script. ready: those that are in step. Teams that are almost as good
     as the best ones stay as they were. history: this function updates it."""
+    candidates, obstacles = _find_candidates(statuses, network, before, history)
+    step = min(statuses.values(), key=_rank_steps, default=Status()).step
+    in_step = {kind: each.verdict for kind, each in candidates.items() if each.call.cost.is_in_step}
+    verdicts = {kind: each.verdict for kind, each in candidates.items()} | {**history.steps.decide(step, in_step)}
+    wanted = {kind for kind, verdict in verdicts.items() if verdict.is_sharded or verdict.pays}
+    # For a short evaluation, further processes would have to repeat all steps beside the first one.
+    is_worth = bool(wanted & in_step.keys() if step.num_steps and step.evaluation < EVALUATION_SHARE else wanted)
+    if not is_worth:
+        ready = [slot for slot in ready if not statuses[slot].is_secondary]
     teams: dict[int, dict[int, float]] = {}
+    for kind, (call, best, limit, obstacle, _) in candidates.items():
+        if kind not in wanted:
+            obstacles[kind] = obstacle
+        if not verdicts[kind].is_sharded:
+            continue
+        team = best if len(ready) == len(statuses) else call.best_team(ready)
+        if (old := before.teams.get(kind)) and len(team) > 1:
+            excess = partial(call.excess, best=team, ready=ready, limit=limit)
+            team = history.kinds[kind][0].choose(old, team, excess)
+        if len(team) > 1 and call.seconds(team) <= limit:
+            teams[kind] = team
+    return Plan(teams, obstacles, is_worth)
+
+
+def _rank_steps(status: Status) -> tuple[bool, bool, float]:
+    """Rank the machine first that would end a step first alone."""
+    return not (status.is_exact and status.is_near), status.is_secondary, status.step.replicated_seconds or math.inf
+
+
+def _find_candidates(
+    statuses: Mapping[int, Status], network: Network, before: Plan, history: History
+) -> tuple[dict[int, _Candidate], dict[int, Obstacle]]:
+    """Return (the kinds of calls that can pay at best, the obstacles of the others)."""
+    candidates: dict[int, _Candidate] = {}
     obstacles: dict[int, Obstacle] = {}
-    is_worth, kinds = False, {kind for status in statuses.values() for kind in status.costs}
-    for kind in history.keys() - kinds:
-        del history[kind]
+    kinds = {kind for status in statuses.values() for kind in status.costs}
+    for kind in history.kinds.keys() - kinds:
+        del history.kinds[kind]
     for kind in sorted(kinds):
         costs = {machine: cost for machine, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
         if not costs:
             continue
-        call, old = _Call(costs, statuses, network), before.teams.get(kind)
-        cost, limit = call.cost, (1 if old else MARGIN) * call.cost.whole_seconds
-        divisions, retries = history.setdefault(kind, (Divisions(IMBALANCE), Retries()))
+        call = _Call(costs, statuses, network)
+        cost, limit = call.cost, (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
+        _, retries = history.kinds.setdefault(kind, (Divisions(IMBALANCE), Retries()))
         best, shared, obstacle = call.best_team(statuses), cost.shared_seconds, cost.obstacle
-        if not best or call.seconds(best) > limit:
+        if is_doubtful := not best or call.seconds(best) > limit:
             # Further processes rest now and measure nothing. So a retry takes them for as fast as the first one.
             secondaries = {
                 slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_secondary
@@ -83,17 +130,27 @@ def make_plan(
             0.0 if statuses[slot].is_secondary else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
             for slot, each in costs.items()
         )
-        if not retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag):
-            is_worth |= retries.pays
-            obstacles |= {} if retries.pays else {kind: obstacle}
-            continue
-        is_worth, team = True, best if len(ready) == len(statuses) else call.best_team(ready)
-        if old and len(team) > 1:
-            excess = partial(call.excess, best=team, ready=ready, limit=limit)
-            team = divisions.choose(old, team, excess)
-        if len(team) > 1 and call.seconds(team) <= limit:
-            teams[kind] = team
-    return Plan(teams, obstacles, is_worth)
+        is_sharded = retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag)
+        verdict = Verdict(is_sharded, retries.pays, is_doubtful, slowest / (cost.whole_seconds or 1.0))
+        candidates[kind] = _Candidate(call, best, limit, obstacle, verdict)
+    return candidates, obstacles
+
+
+class _Candidate(NamedTuple):
+    """A kind of call that can pay at best.
+
+    Attributes:
+        best: Its team if all machines are ready.
+        limit: The seconds that a sharded call may take.
+        obstacle: The reason to report if it is replicated.
+        verdict: From its own times.
+    """
+
+    call: _Call
+    best: dict[int, float]
+    limit: float
+    obstacle: Obstacle
+    verdict: Verdict
 
 
 class _Call:

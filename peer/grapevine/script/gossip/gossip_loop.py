@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.balancing.pace import Pace
 from grapevine.balancing.shards import WHOLE
 from grapevine.channel.gossip import LATER_PHASE, Mixed
 from grapevine.channel.shared_memory import remove_file
@@ -157,6 +158,10 @@ class GossipLoop:
     def missing_sites(self) -> str:
         """The notice for a run that has ended without one of its sites, or an empty string."""
         return "" if self._script is None else self._outcome.missing_sites(self._script.mixed.averaged)
+
+    @property
+    def pace(self) -> Pace:
+        return self._times.pace
 
     def summary(self) -> list[str]:
         if (script := self._script) is None:

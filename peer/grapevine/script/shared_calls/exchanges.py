@@ -235,9 +235,8 @@ class Exchanges:
 
     def _request(self, position: Position) -> Ask:
         costs, totals = self.gain.report()
-        return self.status._replace(
-            position=position, is_exact=self.is_exact, costs=costs, totals=None if costs is None else totals
-        )
+        request = self.status._replace(position=position, is_exact=self.is_exact)
+        return request if costs is None else request._replace(costs=costs, step=self.gain.step_cost(), totals=totals)
 
     def _answers(self) -> list[Message]:
         answers, view = self.link.answers(), self.link.view

@@ -90,6 +90,7 @@ class Hooks:
         self._knows_trainer = False
         self._step_began_at = 0.0
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
+        self._has_pass: bool | None = None  # since the last step of a script without an optimizer; None: never
         self._num_passes = 0  # since the last step of an optimizer
         self._last_pass: tuple[Stopwatch, float] | None = None  # of whole calls, and the seconds of the host in it
         self.has_partial_loss = False  # whether `loss` is that of one of several backward passes
@@ -243,7 +244,7 @@ class Hooks:
         if work.is_training and not self.has_trained:
             self.has_trained = True
             self.on_first_step()
-            with work.exchanges.inside("start"):
+            with work.exchanges.inside("start waiting"):
                 work.exchanges.begin(work.mark, work.name)
             work.exchanges.gain.begin()
             if not work.exchanges.is_exact:
@@ -259,12 +260,20 @@ class Hooks:
             self._unread.before_training_call()
         position = exchanges.next_position(is_training=work.is_training)
         if work.is_training and not forward.optimizers.all() and not exchanges.is_nested:
-            exchanges.gain.steps += 1
-            exchanges.gain.step()
+            self._begin_step_without_optimizer()
         forward.before_call(position, is_between_passes=not pending)
         return carry_out(work, position)
 
     # steps
+
+    def _begin_step_without_optimizer(self) -> None:
+        """Count a training call as a step, unless the script uses `backward` and has not called it since the last one."""
+        if self._has_pass is not False:
+            gain = self.parts[0].gain
+            gain.steps += 1
+            gain.step()
+        if self._has_pass:
+            self._has_pass = False
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
@@ -326,6 +335,9 @@ class Hooks:
         """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
         gain = self.parts[0].gain
         self.has_partial_loss, self._num_passes = self._num_passes > 0, self._num_passes + 1
+        if self._has_pass is None and not self.parts[2].optimizers.all():
+            gain.steps = min(gain.steps, 1)  # the earlier calls have only built the model, as in Keras
+        self._has_pass = True
         if not gain.whole_calls:
             yield
             return

@@ -28,6 +28,8 @@ MISSING: Final = object()
 FIRST_MARKED: Final = 4
 MARKED_EVERY: Final = 16
 MARKED_SECONDS: Final = 0.02
+#: The name of a call in the log ends with this text if it was bypassed (profile/bypass.py).
+BYPASSED: Final = " bypassed"
 NO_MEMORY: Final = (
     "warning: the device has no memory for {} samples of {}; this machine computes at most {} from now on"
 )
@@ -107,7 +109,7 @@ def carry_out(work: Work, position: Position) -> Any:
     exchanges, work.position = work.exchanges, position
     work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
     try:
-        with exchanges.gain.sheet.also_in(work.kind.costs.laps.accounts), exchanges.gain.sheet.on("sharing"):
+        with exchanges.gain.calling(work.kind, work.work):
             return _carry_out(work, position)
     except torch.OutOfMemoryError as error:
         if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
@@ -131,7 +133,11 @@ def carry_out(work: Work, position: Position) -> Any:
 def _carry_out(work: Work, position: Position) -> Any:
     exchanges, kind = work.exchanges, work.kind
     sheet, account = exchanges.gain.sheet, whole_account(kind)
-    entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams, kind=kind.number)
+    bypasses = exchanges.gain.bypass.is_active and exchanges.is_exact
+    reports_rarely = bypasses or kind.number in exchanges.link.view.plan.teams
+    entry = exchanges.lookup(position, will_exchange=reports_rarely, kind=kind.number)
+    if bypasses if entry is None else entry.name == work.name + BYPASSED:
+        return _bypass(work, position)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if team and exchanges.is_exact:
         with sheet.on(sheet.phase):
@@ -184,6 +190,18 @@ def _carry_out(work: Work, position: Position) -> Any:
         with exchanges.inside():
             exchanges.ask("", (*position, 0))
     return result
+
+
+def _bypass(work: Work, position: Position) -> Any:
+    """Compute a call as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
+    exchanges = work.exchanges
+    if work.is_training:
+        exchanges.gain.whole_calls.setdefault(work.kind, 0.0)
+    with exchanges.inside(whole_account(work.kind)):
+        result = work.plain()
+    exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
+    exchanges.drift.see_whole_call()
+    return log(exchanges, position, work.name + BYPASSED, result, is_training=work.is_training)
 
 
 def _share(work: Work, team: dict[int, float]) -> Entry | None:
@@ -249,6 +267,7 @@ def _take(work: Work, entry: Entry) -> Any:
         if not has_rows:
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division and exchanges.is_exact:
+            exchanges.gain.add_sharded(work.kind)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
     return result

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import os
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -128,6 +129,13 @@ class BatchFeed:
 
     def _key(self, number: int, indices: Any) -> int:
         return number_of(self._history.name, number, _plain(indices))
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        began = time.monotonic()
+        yield
+        if (skipping := self._skipping()) is not None:
+            skipping.exchanges.gain.add("loader", time.monotonic() - began)
 
     # without workers
 

@@ -11,24 +11,25 @@ from grapevine.balancing.pace import LARGE_BYTES
 from grapevine.members.script_status import TIME_PARTS
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Plan
 from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import ONE_ROW
 from grapevine.script.shared_calls.profile.timesheet import parts_of
 
-#: The fixed cost of an exchange matters for calls that are shorter than this.
-SHORT_SECONDS: Final = 0.05
+#: Shorter steps gain nothing, because an exchange has a fixed cost.
+SHORT_SECONDS: Final = 0.0125
 #: So many calls of a kind are whole until the machines have measured them and agreed on a plan.
 FIRST_CALLS: Final = 4
 #: `--compress` is suggested if it leaves at most this fraction of the bytes, and can raise the gain by this factor.
 WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
+#: A part with a smaller fraction of the time explains nothing.
+MIN_PART: Final = 0.05
 
 CURES: Final = {
-    "loading": "every machine repeats that; if it is loading, use more workers, or --split loader",
+    "loading": "every machine repeats that{loading}",
     "optimizer": "every machine repeats its step; use larger batches, accumulation, or a fused optimizer",
     "codec": "its cost for each step is fixed; use larger batches or accumulation, or no --compress on a fast link",
-    "short": "each call of the model ({milliseconds:.0f} ms) has the fixed cost of an exchange; use larger batches",
-    "flat": "a shard of {label} takes almost as long as a whole batch; use larger batches",
-    "results": (
-        "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or use --split loader"
-    ),
+    "short": "the exchanges cost too much for a call of {label} ({milliseconds:.0f} ms); use larger batches",
+    "flat": "a sample takes {slowdown:.1f} times as long in a shard of {label} as in a whole batch; use larger batches",
+    "results": "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or {split}",
     "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
     "latency": LATENCY,
     "rows": "the batches of {label} are too small to divide; use larger ones",
@@ -36,12 +37,14 @@ CURES: Final = {
     "waiting": "the others reach each exchange later; their summaries (with --local, add --log-dir) show what they do meanwhile",
     "trials": "the first calls are tried and measured; a longer training gains more",
     "slower": "some machines are much slower than the fastest one",
-    "whole": "{label} can't be divided: {obstacle}; try --split loader",
+    "whole": "{label} can't be divided: {obstacle}; {split}, which divides the batches as DDP does",
     "late": "some machines were late, lost or out of the cluster for a part of the time",
     "saving": "it saves its state for checkpoints or late machines; raise --checkpoint-every",
     "again": "this machine computes rows again, for late machines or for further backward passes of one call",
 }
 _OF_PART: Final = {"script": "loading", "sharing": "short"}
+#: For an inner module, these limits only show that the module around it must be sharded instead.
+_OF_INNER: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
 
 
 def whole_account(kind: Kind) -> str:
@@ -67,45 +70,75 @@ class Advice(NamedTuple):
         parts = parts_of(self.sums)
         main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
         whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
-        savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
-        savings["shards"] -= self.sums["alone"] / self.num_machines
-        # Batches that are too small for shared calls are too small for --split loader too. Very short steps gain from neither.
-        is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
-        if is_small or self.sums["all"] < SHORT_SECONDS / 4 * self.sums["steps"]:
-            savings["script"] = savings["optimizer"] = 0.0
-        part = max(savings, key=savings.__getitem__)
+        part = self._largest_part(parts, whole)
         kind = whole if part == "whole" else main
         causes = {"whole": self._why_whole, "shards": self._why_shards, "link": self._why_link}
         name = causes[part](kind) if part in causes else _OF_PART.get(part, part)
         if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
             name = "saving"
-        cure = CURES[name].format(
+        outer = kind.outer or kind
+        is_hidden = name in _OF_INNER or (name, part) == ("trials", "whole")
+        # If the inner modules pay, the remaining waits have the usual causes.
+        if is_hidden and self._why_whole(outer) == "whole" and (part == "whole" or self.gain < WORTH_SUGGESTING):
+            name, kind = "whole", outer
+        share = parts[part] / self.sums["all"]
+        return name, f"{share:.0%} of the steps' time goes to {TIME_PARTS[part]}: {self._cure(name, kind)}"
+
+    def _largest_part(self, parts: dict[str, float], whole: Kind) -> str:
+        """Return the part of the time that can shrink the most."""
+        savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
+        savings["shards"] -= self.sums["alone"] / self.num_machines
+        # Batches that are too small for shared calls are too small for --split loader too. Very short steps gain from neither.
+        is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
+        if is_small or self._has_short_steps:
+            others = savings | {"script": 0.0, "optimizer": 0.0}
+            savings = others if max(others.values()) >= MIN_PART * self.sums["all"] else savings
+        return max(savings, key=savings.__getitem__)
+
+    @property
+    def _has_short_steps(self) -> bool:
+        return self.sums["all"] < SHORT_SECONDS * self.sums["steps"]
+
+    def _cure(self, name: str, kind: Kind) -> str:
+        costs = kind.costs
+        return CURES[name].format(
             label=kind.label
-            if kind.costs.factor > 1 or kind.costs.trained_bytes
+            if costs.factor > 1 or costs.trained_bytes
             else f"{kind.label} in generation or evaluation",
-            milliseconds=1000 * kind.costs.seconds,
-            results=kind.costs.result_bytes / max(kind.costs.num_shared, 1) / 1e6,
-            gradients=kind.costs.trained_bytes / 1e6,
+            milliseconds=1000 * costs.seconds,
+            results=costs.result_bytes / max(costs.num_shared, 1) / 1e6,
+            gradients=costs.trained_bytes / 1e6,
+            slowdown=1 / costs.efficiency,
             fewer_bytes=self._fewer_bytes(kind),
+            loading=self._faster_loading(),
+            split="use --split loader" if self.sums["loader"] else "split each batch with grapevine.part",
             round_trip=1000 * self.round_trip,
             min_rows=self.min_batch_norm,
             obstacle="the script differentiates it with torch.autograd.grad"
             if kind.is_whole
             else kind.recipe and kind.recipe.obstacle,
         )
-        return name, f"{parts[part] / self.sums['all']:.0%} of the steps' time goes to {TIME_PARTS[part]}: {cure}"
+
+    def _faster_loading(self) -> str:
+        """Return the advice for the time in DataLoaders, if splitting them would save enough. DDP repeats the rest too."""
+        seconds, loader = self.sums["all"], self.sums["loader"]
+        if self._has_short_steps or seconds < WORTH_SUGGESTING * (seconds - loader * (1 - 1 / self.num_machines)):
+            return ""
+        return f", and waits for a DataLoader in {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
     def _why_whole(self, kind: Kind) -> str:
         if kind.last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
             return "trials"
-        if kind.recipe is None or kind.recipe.obstacle or kind.is_whole:
-            return "whole"
+        if kind.recipe is None:
+            return "trials"
+        if kind.recipe.obstacle or kind.is_whole:
+            return "rows" if kind.recipe.obstacle == ONE_ROW else "whole"
         is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
         obstacle = self.plan.obstacles.get(kind.number, "trials" if is_first else "late")
         has_few_bytes = obstacle == "short" or (obstacle == "gradients" and kind.costs.trained_bytes <= LARGE_BYTES)
         if has_few_bytes and is_latency_bound(kind.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
             return "latency"
-        if obstacle == "short" and kind.costs.seconds > SHORT_SECONDS:
+        if obstacle == "short" and _is_flat(kind):
             return "flat"
         return _too_few(kind) if obstacle == "rows" else obstacle
 
@@ -148,3 +181,9 @@ def min_rows(kind: Kind, min_batch_norm: int) -> int:
 
 def _too_few(kind: Kind) -> str:
     return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"
+
+
+def _is_flat(kind: Kind) -> bool:
+    """Return whether the sharded calls have lost more time by inefficient shards than by their exchanges."""
+    parts = parts_of(kind.costs.laps.shared_accounts)
+    return parts["shards"] * (1 - kind.costs.efficiency) > parts["sharing"] + parts["link"]

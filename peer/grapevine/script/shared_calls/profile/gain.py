@@ -10,9 +10,12 @@ from contextlib import contextmanager
 from typing import Final, TypeAlias
 
 from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
-from grapevine.protocols.shared_calls.messages import Cost, Obstacle, Totals, View
-from grapevine.script.shared_calls.profile.advice import CURES, FIRST_CALLS, Advice, min_rows
+from grapevine.protocols.shared_calls.messages import Cost, Obstacle, StepCost, Totals, View
+from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
+from grapevine.script.shared_calls.profile.advice import CURES, FIRST_CALLS, Advice, min_rows, whole_account
+from grapevine.script.shared_calls.profile.bypass import Bypass
 from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.step_timer import Step, StepTimer, Way
 from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
 from grapevine.system.own_process import print_notice
 
@@ -25,6 +28,9 @@ MARK_SECONDS: Final = 10.0
 #: The costs of so many kinds of calls are reported, after each pause.
 MAX_KINDS: Final = 64
 COSTS_SECONDS: Final = 0.2
+#: The advice during the run comes from this many steps after the first one, or from fewer ones that take this many seconds.
+NEWS_STEPS: Final = 4
+LONG_NEWS_SECONDS: Final = 20.0
 #: One machine alone would not have these parts of the time.
 OF_CLUSTER: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
 
@@ -40,6 +46,8 @@ class Gain:
         self.num_machines = 1
         self.min_batch_norm = self.num_local = 1
         self.sheet = Timesheet()
+        self.timer = StepTimer()
+        self.bypass = Bypass()
         self.whole_calls = defaultdict[Kind, float](float)
         self._backward = 0.0  # the seconds of their backward passes
         self._before = self.sheet.read()  # at `begin`
@@ -49,6 +57,9 @@ class Gain:
         self._obstacles: dict[int, Obstacle] = {}  # the last one of each kind, also if it is shared again
         self._sums = defaultdict[str, float](float)
         self._at_step = self._sums.copy()  # the same up to the last step
+        self._at_timed = self._sums.copy()  # up to the last step that the timer has got
+        self._at_first = self._sums.copy()  # up to the end of the first step
+        self._open_calls: list[Kind] = []
         self._marks = deque([self._sums.copy()], NUM_MARKS)  # earlier values of that
         self._totals = Totals()
         self._counted = 0.0  # the seconds since `begin` that the totals contain
@@ -65,7 +76,7 @@ class Gain:
         self.sheet.enter("script")
         self._first_step, self._before = self.steps, self.sheet.read()
         self._sums.clear()
-        self._at_step.clear()
+        self._at_step, self._at_timed, self._at_first = (self._sums.copy() for _ in range(3))
         self._marks, self._counted = deque([self._sums.copy()], NUM_MARKS), 0.0
         if self._totals.differs:  # it has copied the state of the others
             self.set_problem("", differs=False)
@@ -79,6 +90,29 @@ class Gain:
 
     def add(self, name: str, amount: float) -> None:
         self._sums[name] += amount
+
+    @contextmanager
+    def calling(self, kind: Kind, work: int) -> Iterator[None]:
+        """Measure a `with` block as one call of this kind."""
+        began, around = time.monotonic(), self._open_calls
+        if around:
+            kind.outer = next((each for each in around if each.recipe is not None and each.recipe.obstacle), None)
+        around.append(kind)
+        try:
+            with self.sheet.also_in(kind.costs.laps.accounts), self.sheet.on("sharing"):
+                yield
+        finally:
+            around.pop()
+            if not around and kind.is_in_step:
+                self.add("work", work)
+            elif not around:
+                self.add("evaluations", 1)
+                if kind.recipe is not None and not kind.recipe.obstacle:
+                    self.add("evaluation", time.monotonic() - began)
+
+    def add_sharded(self, kind: Kind) -> None:
+        """Record that a call was sharded."""
+        self.add("sharded calls", kind.is_in_step)
 
     @contextmanager
     def computing_again(self, rows: int) -> Iterator[None]:
@@ -106,6 +140,7 @@ class Gain:
         speeds, costs = self._view.plan.teams.get(kind.number, {}), kind.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
         self.add("alone", seconds / fraction * relative * costs.efficiency)
+        self.add("own work", seconds * relative * costs.efficiency)
         self.add("inefficient", seconds * (1 - costs.efficiency))
 
     def add_whole_backward(self, seconds: float) -> None:
@@ -135,9 +170,33 @@ class Gain:
             self.add("steps", 1)
             self.add("incomplete", seconds * (self._view.num_machines < self.num_machines))
             self._at_step = self._sums | {name: now - self._before[name] for name, now in self.sheet.read().items()}
+            if self.steps <= self._first_step + 1:
+                self._at_first = self._at_step
+            # Several optimizers can make one step.
+            if self.steps != self._at_timed["last step"] and self._sums["work"] > self._at_timed["work"]:
+                self._time_step()
+
+    def _time_step(self) -> None:
+        step = _increase(self._at_timed, self._at_step)
+        has_company = self.num_local > 1 and (self._view.plan.is_worth or step["replies with company"] > 0)
+        way: Way = "sharded" if step["sharded calls"] else "replicated" if has_company else "alone"
+        timed = Step(
+            way, step["all"], _alone(step), step["work"], step["trials"], step["evaluations"] > 0, step["evaluation"]
+        )
+        self.timer.add(timed)
+        needs_others = self._view.num_machines > self.num_local or self.timer.evaluation_share >= EVALUATION_SHARE
+        self.bypass.add(timed, step["sharing"], needs_others=needs_others)
+        for sums in (self._sums, self._at_step):
+            sums["sharded work"] += step["work"] * (way == "sharded")
+        self._at_timed = self._at_step | {"last step": self.steps}
+
+    def step_cost(self) -> StepCost:
+        cost = self.timer.cost(has_company=self.num_local > 1)
+        return cost._replace(credit=0.0) if self.bypass.is_active else cost
 
     def see(self, view: View) -> None:
         self._view, now = view, time.monotonic()
+        self.add("replies with company", view.plan.is_worth)
         self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
             known = self._obstacles | view.plan.obstacles
@@ -146,10 +205,17 @@ class Gain:
             self.num_machines, self._news_at = view.num_machines, math.nan
         if math.isnan(self._news_at) and self._began_at is not None:
             self._news_at = now + NEWS_SECONDS
-        if now > self._news_at and self._at_step["all"] > NEWS_SECONDS:
-            self._news_at = math.inf
-            if reason := self.reason():
-                print_notice("; ".join(gain_sentences(self.gain, self.num_machines, reason)))
+        if now > self._news_at:
+            self._advise(now)
+
+    def _advise(self, now: float) -> None:
+        """Print once why the speedup is poor. The first step and the checks say nothing about the later steps."""
+        sums, self._news_at = _increase(self._at_first, self._at_step), now + COSTS_SECONDS
+        if sums["all"] > (NEWS_SECONDS if sums["steps"] >= NEWS_STEPS else LONG_NEWS_SECONDS):
+            limit, reason = self._limit(sums)
+            self._news_at = now + NEWS_SECONDS if limit == "trials" else math.inf
+            if reason and limit != "trials":
+                print_notice("; ".join(gain_sentences(self._gain(sums), self.num_machines, reason)))
 
     def report(self) -> tuple[dict[int, Cost] | None, Totals]:
         """Return the fields `costs` and `totals` of a request."""
@@ -164,7 +230,9 @@ class Gain:
         ]
         divisible.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
         costs = {
-            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)._replace(label=kind.label)
+            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)._replace(
+                label=kind.label, is_in_step=kind.is_in_step
+            )
             for kind in divisible[:MAX_KINDS]
         }
         parts = parts_of(self._at_step)
@@ -178,7 +246,7 @@ class Gain:
             steps=self.steps,
             seconds=seconds,
             loss=self.loss,
-            gain=_gain(recent),
+            gain=self._gain(recent),
             limit=limit,
             reason=reason,
             milliseconds=tuple(int(1000 * each) for each in parts_of(self.sheet.read()).values() if self.kinds),
@@ -190,7 +258,7 @@ class Gain:
         now = self._at_step.copy()
         if now["all"] >= self._marks[-1]["all"] + MARK_SECONDS:
             self._marks.append(now)
-        return defaultdict(float, {name: value - self._marks[0][name] for name, value in now.items()})
+        return _increase(self._marks[0], now)
 
     def report_at_once(self) -> None:
         self._reported_at = -math.inf
@@ -203,7 +271,22 @@ class Gain:
     @property
     def gain(self) -> float:
         """The time that the fastest machine would have needed alone from the first step to the last, divided by the time together."""
-        return _gain(self._at_step)
+        return self._gain(self._at_step)
+
+    def _gain(self, sums: Sums) -> float:
+        alone = _alone(sums) - self.timer.overestimate * sums["sharded work"]
+        return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0
+
+    @property
+    def saved_seconds(self) -> float | None:
+        """How much sooner than alone the script is here, counted from its first step. None without others, or after a fast-forward."""
+        accounts = self.sheet.read()
+        if self._began_at is None or accounts["fast_forward"] or self.num_machines == 1:
+            return None
+        sums = self._sums | _increase(self._before, accounts)
+        sums["all"] = time.monotonic() - self._began_at
+        earlier = parts_of(self._before)
+        return (self._gain(sums) - 1) * sums["all"] - self._before["start waiting"] - earlier["trials"]
 
     def reason(self) -> str:
         """Return the largest cause of a poor gain, and its cure. Empty if the gain is good."""
@@ -211,14 +294,14 @@ class Gain:
 
     def _limit(self, sums: Sums) -> tuple[str, str]:
         """Return (the key in CURES, the sentence) for `reason`."""
-        if not is_poor(_gain(sums), self.num_machines) or not sums["all"] or not self.kinds:
+        if not is_poor(self._gain(sums), self.num_machines) or not sums["all"] or not self.kinds:
             return "", ""
         if sums["incomplete"] > (1 - GOOD) * sums["all"]:
             return "late", CURES["late"]
         plan, is_remote = self._view.plan._replace(obstacles=self._obstacles), self.num_machines > self.num_local
         return Advice(
             sums,
-            _gain(sums),
+            self._gain(sums),
             self.steps,
             self.kinds,
             plan,
@@ -233,16 +316,32 @@ class Gain:
         sums = self._at_step
         num_steps = self.steps - self._first_step
         before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
-        yield before + steps_sentence(num_steps, sums["all"], self.num_machines, sums["own rows"], sums["rows"])
+        yield before + self._steps_sentence(num_steps)
         if self.num_machines > 1 and sums["all"]:
             yield from gain_sentences(self.gain, self.num_machines, self.reason())
         yield describe(parts_of(self.sheet.read()))
 
+    def _steps_sentence(self, num_steps: int) -> str:
+        """Samples of unlike modules are no measure of work. So if some are sharded and most work is replicated, this counts time."""
+        sums = self._at_step
+        replicated = sum(sums[whole_account(kind)] for kind in self.kinds if not kind.costs.num_shared)
+        if not 0 < sums["alone"] < replicated:
+            return steps_sentence(num_steps, sums["all"], self.num_machines, sums["own rows"], sums["rows"])
+        whole = parts_of(sums)["whole"]
+        own = (whole + sums["own work"]) / (whole + sums["alone"])
+        steps = steps_sentence(num_steps, sums["all"], 1, 0, 0)
+        return f"{steps}; this one computed {own:.0%} of the model's work, most of which was replicated"
 
-def _gain(sums: Sums) -> float:
+
+def _increase(before: Sums, after: Sums) -> Sums:
+    return defaultdict(float, {name: value - before.get(name, 0.0) for name, value in after.items()})
+
+
+def _alone(sums: Sums) -> float:
+    """Return how long the fastest machine would have needed alone."""
     parts = parts_of(sums)
     alone = sums["all"] - sum(parts[name] for name in OF_CLUSTER) + sums["alone"]
     alone -= sums["uploading"] - sums["sharing upload"]  # the parts lack the first upload of a sum
     # Alone, the host launches a step while the device is still in the backward pass.
     alone -= min(sums["launching"], sums["alone"] / 2)
-    return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0
+    return max(alone, 0.0)

@@ -148,6 +148,9 @@ class Kind:
         self.was_tried_on_zeros = False  # in a fast-forward
         self.is_whole = False
         self.whole_seconds = 0.0
+        self.outer: Kind | None = None  # the outermost module around it that can't be sharded
+        self.is_in_step = False  # as in `Cost`
+        self._num_steps = 0  # with such a call
         self.compressed = 1.0  # the fraction of its gradient's bytes that would remain if the user added --compress
 
     def add_call(self, rows: int, work: int, step: int, *, is_training: bool) -> None:
@@ -155,6 +158,8 @@ class Kind:
         if step != self.last_step or not is_training:
             self.costs.laps.end()
         self.costs.add_call(rows, work)
+        self._num_steps += step != self.last_step
+        self.is_in_step = is_training or (self._num_steps > 1 and 2 * self._num_steps > step - self.first_step + 1)
         self.last_step = step
 
     def learn(self, recipe: Recipe) -> None:

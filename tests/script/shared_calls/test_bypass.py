@@ -1,0 +1,94 @@
+"""If sharding does not pay, the calls go straight to the model. Also tests how the steps of a script without an optimizer are counted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from grapevine.protocols.shared_calls.messages import Entry, Position, View
+from grapevine.script.shared_calls.profile.bypass import Bypass
+from grapevine.script.shared_calls.profile.step_timer import Step
+from tests.script.shared_calls.imagined import imagined
+
+ALONE, SHARDED = Step("alone", 0.1, 0.1), Step("sharded", 0.1, 0.1)
+
+
+def is_active(
+    steps: Sequence[Step], overhead: float = 0.1, *, is_allowed: bool = True, needs_others: bool = False
+) -> bool:
+    bypass = Bypass()
+    bypass.is_allowed = is_allowed
+    for step in steps:
+        bypass.add(step, overhead * step.seconds, needs_others=needs_others)
+    return bypass.is_active
+
+
+def test_the_bypass_begins_late_and_only_if_it_saves_time() -> None:
+    steps = [SHARDED] * 8 + [ALONE] * 110
+    assert is_active(steps)
+    assert not is_active(steps[:90])
+    assert not is_active([SHARDED] * 100 + steps), "sharding has paid for a while"
+    assert not is_active(steps, overhead=0.01)
+    assert not is_active(steps, is_allowed=False)
+    assert not is_active(steps, needs_others=True)
+
+
+def test_the_bypass_ends_if_others_may_help_again() -> None:
+    steps, long = [ALONE] * 110, Step("alone", 0.5, 0.5)
+    assert is_active([*steps, long, ALONE])
+    assert not is_active(steps + [long] * 6)
+    assert not is_active([*steps, ALONE._replace(way="replicated"), ALONE])
+
+
+class ListModel(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.inner = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 1))
+
+    def forward(self, samples: set[Tensor]) -> Tensor:
+        loss: Tensor = self.inner(torch.cat([*samples])).square().mean()
+        return loss
+
+
+def train() -> list[float]:
+    torch.manual_seed(0)
+    model = ListModel()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model({torch.randn(6, 4)}).backward()
+        optimizer.step()
+    return [float(each.detach().sum()) for each in model.parameters()]
+
+
+def test_a_peer_that_follows_bypassed_calls_draws_the_same_random_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected, log = train(), dict[Position, Entry]()
+
+    def run(*, bypasses: bool) -> list[float]:
+        with imagined() as exchanges:
+            exchanges.link.view, exchanges.gain.bypass.is_active = View(), bypasses
+            monkeypatch.setattr(exchanges.gain.bypass, "add", lambda *_, **__: None)
+            if bypasses:
+                monkeypatch.setattr(exchanges, "record", lambda entry: log.setdefault(entry.position, entry))
+            monkeypatch.setattr(exchanges, "lookup", lambda position, **_: log.get(position))
+            return train()
+
+    assert run(bypasses=False) != expected, "inner modules have seeds of their own"
+    assert run(bypasses=True) == expected
+    assert run(bypasses=False) == expected
+
+
+@pytest.mark.parametrize("uses_backward", [True, False])
+def test_calls_that_only_build_a_model_are_no_steps(uses_backward: bool) -> None:
+    with imagined() as exchanges:
+        model: Any = nn.Linear(4, 1)
+        for _ in range(3 * uses_backward):
+            model(torch.randn(2, 4))
+        for _ in range(5):
+            loss = model(torch.randn(6, 4)).sum()
+            loss.backward() if uses_backward else torch.autograd.grad(loss, [model.weight])
+        assert exchanges.gain.steps == 5
