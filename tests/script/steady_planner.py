@@ -2,16 +2,19 @@
 
 The planner stops sharing a call if sharing is measured to be slower, and retries less and less often. On a busy computer that happens at
 random, so a test could never wait for a shard. tests/protocols/shared_calls tests these decisions in virtual time.
+For the same reason, shardability checks have no time limit here. tests/script/shared_calls/test_budget.py tests their budget.
 
 As a program, this file is the command `grapevine` with such a planner."""
 
 from __future__ import annotations
 
+import math
 import runpy
 from typing import Final
 
 from grapevine.protocols.shared_calls import planning
 from grapevine.protocols.shared_calls.retries import Retries
+from grapevine.script.shared_calls.profile import budget
 
 #: A model that sleeps for at least this long in each call stays shared. Shorter calls get the usual decisions.
 MIN_CALL_SECONDS: Final = 0.03
@@ -29,6 +32,7 @@ class SteadyRetries(Retries):
 def install() -> None:
     assert vars(planning)["Retries"] in (Retries, SteadyRetries)
     vars(planning).update(Retries=SteadyRetries)
+    budget.ALLOWANCE_SECONDS = math.inf
 
 
 if __name__ == "__main__":

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import math
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing import Pipe
@@ -16,6 +18,7 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import Division, Entry, Plan, Position, Shards, View, join
 from grapevine.script.shared_calls.exchanges import Exchanges, Sum
 from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.profile.budget import CheckBudget
 from grapevine.script.shared_calls.reduction.group import Group
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -41,6 +44,7 @@ class Imagined(Exchanges):
         super().__init__(connection, 0)
         self.link.view = View(Plan(_Teams()))
         self.gain.min_batch_norm = 16
+        self.budget = CheckBudget(time.monotonic(), math.inf)  # the load of the computer must not postpone a check
         self.num_divided = self.num_sums = 0
 
     @property

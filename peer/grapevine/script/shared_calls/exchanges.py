@@ -25,6 +25,7 @@ from grapevine.protocols.shared_calls.messages import (
     Compute,
     Division,
     Entry,
+    Fact,
     GroupOffer,
     GroupPlan,
     Heal,
@@ -41,7 +42,9 @@ from grapevine.protocols.shared_calls.messages import (
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.drift import Drift, is_slight
 from grapevine.script.shared_calls.link import REPORT_SECONDS, Link
+from grapevine.script.shared_calls.profile.budget import CheckBudget
 from grapevine.script.shared_calls.profile.gain import Gain
+from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import backward_pass_id
@@ -142,6 +145,7 @@ class Exchanges:
         self.slot = slot
         self.link = Link(connection, self._lose)
         self.gain = Gain(slot)
+        self.budget = CheckBudget(time.monotonic())
         self.drift = Drift()
         self.position: Position = (0, 0)
         self.is_exact = True
@@ -232,6 +236,13 @@ class Exchanges:
         """Send a request to the daemon, and return the answers to the messages. Raises ClusterError and Needless."""
         self.link.send(self._request(position)._replace(until=until, saved=saved, kind=kind), *messages)
         return self._answers()
+
+    def agree(self, question: str, *, proposal: bool) -> bool:
+        """Return the first answer that any peer has proposed to this question before the next event. It waits only for the leader."""
+        key = number_of(question, self._scopes[-1] if self._scopes else self.position[:2])
+        with self.inside():
+            answers = self.ask("", self.position, Fact(key, False, bytes([proposal]))) if self.link.is_open else []
+        return next((any(each.data) for each in answers if isinstance(each, Fact)), proposal)
 
     def _request(self, position: Position) -> Ask:
         costs, totals = self.gain.report()

@@ -48,6 +48,7 @@ from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
+from grapevine.script.shared_calls.trials.admission import Admission
 from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.state.scope import JoinScope, join_scope
 from grapevine.system.torch_internals import (
@@ -80,6 +81,7 @@ class Hooks:
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
         self._unread, self._replays = UnreadCalls(), Replays()
+        self._admission = Admission()
         self._placeholders = Placeholders()
         self._updates = SkippedUpdates(self._placeholders)
         self._weights: bytes | None = None  # samples, after the last backward pass
@@ -168,7 +170,8 @@ class Hooks:
                 return self._call_privately(scope, call, module, args, options)
             if (work := self._work(module, args, options)) is None:
                 return call(module, *args, **options)
-            return self._carry_out(work)
+            with self._admission.inside(module):
+                return self._carry_out(work)
 
         return __call__
 
@@ -212,7 +215,7 @@ class Hooks:
             kind.recipe = Recipe(ARGUMENTS)
         elif work.is_trial_due:
             self._begin(work)
-            work.run_trial()
+            work.run_due_trial(self._admission)
         return work
 
     def _new_kind(self, owner: Any, key: object, *, is_training: bool, model: nn.Module | None = None) -> Kind | None:
@@ -232,6 +235,9 @@ class Hooks:
         number = number_of(label, [tuple(each.shape) for each in parameters], key)
         kind = Kind(number, label, exchanges.gain.steps)
         trained = [each for each in parameters if each.requires_grad and is_training]
+        kind.is_first = not any(
+            each.costs.trained_bytes or not trained for each in self._kinds.get(id(owner), {}).values()
+        )
         kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
         kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
         self._kinds.setdefault(id(owner), {})[key] = kind

@@ -23,7 +23,16 @@ from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, siz
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.profile import counts
 from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import HOOKS, MEANS, ONE_ROW, RESULTS, UNCLEAR, Contradicted, Recipe
+from grapevine.script.shared_calls.profile.recipe import (
+    HOOKS,
+    MEANS,
+    ONE_ROW,
+    RESULTS,
+    UNCHECKED,
+    UNCLEAR,
+    Contradicted,
+    Recipe,
+)
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
 from grapevine.script.shared_calls.tensors.call_context import own_random
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
@@ -39,6 +48,7 @@ from grapevine.script.shared_calls.tensors.packing import (
     unpack,
 )
 from grapevine.script.shared_calls.tensors.trees import Form, Opaque, Tree, take_apart, tensors_of
+from grapevine.script.shared_calls.trials.admission import Admission
 from grapevine.script.shared_calls.trials.joins import weight_of
 from grapevine.script.shared_calls.trials.trial import Trial
 from grapevine.script.shared_calls.trials.watch import Watch
@@ -112,7 +122,35 @@ class ModuleCall(Work):
             return False
         return kind.costs.num_calls >= kind.due and not kind.is_whole
 
-    def run_trial(self, first_rows: Sequence[int] = ()) -> None:
+    def run_due_trial(self, admission: Admission) -> None:
+        """Run the check that `is_trial_due` asks for, or postpone it on all peers."""
+        kind, module, is_training = self.kind, self._module, self.is_training
+        if admission.is_free(kind, module, is_training=is_training):
+            self._run_trial(is_free=True)
+        elif self._repeats_shards or admission.admits(self.exchanges, kind, module, is_training=is_training):
+            self._run_trial()
+        else:
+            kind.postpone()
+
+    @property
+    def _repeats_shards(self) -> bool:
+        """Whether the script wants the random numbers of a checked call again. Only a checked call can repeat them, so it can't wait."""
+        drawn = None if self.kind.draws is False else self._replays.find(self._state)
+        return drawn is not None and drawn.chance is not None
+
+    def _recheck(self, first_rows: Sequence[int] = ()) -> bool:
+        """Run a check that must precede the next shard, and return whether the call has passed it."""
+        if self._must_wait:
+            return False
+        self._run_trial(first_rows)
+        return not self._recipe.obstacle
+
+    @property
+    def _must_wait(self) -> bool:
+        """Whether the budget is overdrawn. This peer then vetoes a call that needs another check, so all peers replicate it."""
+        return self.exchanges.is_exact and not (self.exchanges.budget.allows(time.monotonic()) or self._repeats_shards)
+
+    def _run_trial(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
         assert self._arguments is not None
         kind, before, gain, began = self.kind, self.kind.recipe, self.exchanges.gain, time.monotonic()
         with self.exchanges.inside("trials"):
@@ -120,6 +158,8 @@ class ModuleCall(Work):
             recipe = trial.run(before, first_rows)
             watch = None if recipe.obstacle else Watch(list(self._module.modules()))
         seconds, costs = time.monotonic() - began, kind.costs
+        if self.exchanges.is_exact and not is_free:  # a fast-forward runs the checks of a long time at once
+            self.exchanges.budget.spend(seconds)
         if (is_same := recipe.divides_like(before)) and before is not None:
             recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
         if recipe.obstacle != UNCLEAR:
@@ -150,14 +190,20 @@ class ModuleCall(Work):
         doubts, costs, recipe = self.kind.doubts, self.kind.costs, self._recipe
         doubts.see_switches(watch.switches(self._arguments.leaves, recipe.counters))
         doubts.see(costs.num_calls, self._numbers(watch))
-        return doubts.is_due(costs.num_calls, costs.forward + costs.backward) or self.rows > GROWTH * recipe.num_rows
+        if doubts.is_urgent or self.rows > GROWTH * recipe.num_rows:
+            return True
+        is_due = doubts.is_due(costs.num_calls, costs.forward + costs.backward)
+        return is_due and self.exchanges.budget.allows(time.monotonic(), doubts.trial_seconds)
 
     def _check_graph(self, shard: Shard) -> None:
         """Run a trial if the shard has taken another branch. Raises Contradicted."""
         before, shards = self._recipe, self._shards
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
         if self.kind.doubts.is_urgent and shards is not None:
-            self.run_trial()
+            if self._must_wait:
+                shards.watch.undo_shard()
+                raise Contradicted("")  # no obstacle, so only this call is replicated
+            self._run_trial()
             if not self._recipe.divides_like(before) or self._recipe.counts.keys() != before.counts.keys():
                 shards.watch.undo_shard()
                 raise Contradicted(RESULTS)
@@ -187,7 +233,7 @@ class ModuleCall(Work):
     @property
     def has_parts(self) -> bool:
         is_generating = self._arguments is None and not self.is_training  # with a cache, in many short calls
-        is_divisible = self._recipe.obstacle in ("", ONE_ROW, UNCLEAR)
+        is_divisible = self._recipe.obstacle in ("", ONE_ROW, UNCLEAR, UNCHECKED)
         needs_generator = self._repeated is not None and self._repeated.chance is None
         return bool(own_children(self._module)) and not (is_generating or is_divisible or needs_generator)
 
@@ -218,9 +264,22 @@ class ModuleCall(Work):
         repeated = self._repeated
         if repeated is not None and repeated.chance is not None and not self.has_parts:
             return self._repeat(repeated.pieces)
-        result = _call(self._module, self._given)
+        result = self._timed() if self._is_estimated else _call(self._module, self._given)
         if not (repeated or self.has_parts or self.kind.draws is False) and state_of(self._device) != self._state:
             self._replays.add(self._state, Drawn())
+        return result
+
+    @property
+    def _is_estimated(self) -> bool:
+        """Whether the next call asks for its first check, whose duration is estimated from this one."""
+        return self.kind.is_unchecked and self.kind.costs.num_calls + 1 >= self.kind.due
+
+    def _timed(self) -> Any:
+        synchronize(self._device)
+        began = time.monotonic()
+        result = _call(self._module, self._given)
+        synchronize(self._device)
+        self.kind.unchecked_seconds = time.monotonic() - began
         return result
 
     def _repeat(self, pieces: Sequence[range]) -> Any:
@@ -288,10 +347,8 @@ class ModuleCall(Work):
             return False
         if (shards := self._make_shards()) is None:
             return False
-        if not (self._is_tried or self.is_far_behind) and self._needs_trial(shards.watch):
-            self.run_trial()
-            if self._recipe.obstacle:
-                return False
+        if not (self._is_tried or self.is_far_behind) and self._needs_trial(shards.watch) and not self._recheck():
+            return False
         for is_last in (False, True) if "mean" in self._recipe.joins else ():
             self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
             if float(disagreement.max()) <= AGREEMENT:
@@ -301,8 +358,7 @@ class ModuleCall(Work):
             if is_last or not self._weights.any():
                 return False
             order = disagreement.argsort(stable=True).tolist()
-            self.run_trial([order[-1], order[0], order[-2]])
-            if self._recipe.obstacle:
+            if not self._recheck([order[-1], order[0], order[-2]]):
                 return False
         return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
 

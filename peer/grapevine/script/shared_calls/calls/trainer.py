@@ -120,7 +120,11 @@ class TrainerStep(Work):
             return sum(map(self._run, range(1, self.rows)), self._run(0))
         watch, buffers = self._watch(), [(each, each.clone()) for each in self._model.buffers()]
         loss = sum(map(self._run, range(1, self.rows)), self._run(0))
-        keeps = watch.has_changed() or not self._has_figures() or not all(torch.equal(*pair) for pair in buffers)
+        keeps = (
+            watch.has_changed(may_renew=True)
+            or not self._has_figures()
+            or not all(torch.equal(*pair) for pair in buffers)
+        )
         self.kind.learn(
             Recipe(HOOKS if has_hooks(list(self._model.modules()), self._parameters) else KEEPS if keeps else "")
         )
@@ -163,7 +167,7 @@ class TrainerStep(Work):
         watch = self._watch()
         with self._undone(self._own.setdefault(rows, {})):
             loss, changes = self._compute(rows)
-            keeps = watch.has_changed() or not self._has_figures()
+            keeps = watch.has_changed(may_renew=True) or not self._has_figures()
         if keeps:
             watch.undo_shard()
             raise Contradicted(KEEPS)

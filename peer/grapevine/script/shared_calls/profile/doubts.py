@@ -1,7 +1,8 @@
 """Decides when a kind of call that is divided gets another trial.
 
 Routine trials go on for the whole run. A change that can lead to another branch of the model gets a trial before the call is divided:
-another option, a larger batch, another number, or another size of the autograd graph."""
+another option, a larger batch, another number, or another size of the autograd graph. The caller also applies the common
+time budget (budget.py)."""
 
 from __future__ import annotations
 
@@ -27,7 +28,8 @@ class _Signal:
 
 
 class Doubts:
-    """Its methods get the number of the present call. is_urgent: whether a trial must precede the next divided call."""
+    """Its methods get the number of the present call. is_urgent: whether a trial must precede the next divided call.
+    trial_seconds: the duration of the last trial."""
 
     def __init__(self) -> None:
         self.is_urgent = False
@@ -35,7 +37,7 @@ class Doubts:
         self._signals: dict[Hashable, _Signal] = {}
         self._has_changed = False
         self._last_call = 0
-        self._trial_seconds = self._computed = 0.0
+        self.trial_seconds = self._computed = 0.0
 
     def see_switches(self, switches: int) -> None:
         if switches not in self._switches and len(self._switches) < MAX_SWITCHES:
@@ -56,12 +58,12 @@ class Doubts:
         """Return whether this call needs a trial. computed: the seconds of all shards so far."""
         if self.is_urgent or call == self._last_call:
             return self.is_urgent
-        can_pay = (computed - self._computed) * (BUDGET if self._has_changed else BUDGET / 2) >= self._trial_seconds
+        can_pay = (computed - self._computed) * (BUDGET if self._has_changed else BUDGET / 2) >= self.trial_seconds
         # Round numbers make all machines choose the same calls, so that they don't wait for each other in turn.
         return can_pay and not call % (1 << (call - self._last_call).bit_length() - 1)
 
     def add_trial(self, call: int, computed: float, seconds: float, switches: int | None, *, is_same: bool) -> None:
         """Record a trial. switches: None if it has failed. is_same: whether its recipe is that of the trial before."""
         self._switches = (self._switches if is_same else set()) | ({switches} if switches is not None else set())
-        self._last_call, self._computed, self._trial_seconds = call, computed, seconds
+        self._last_call, self._computed, self.trial_seconds = call, computed, seconds
         self.is_urgent = self._has_changed = False

@@ -11,7 +11,7 @@ from grapevine.balancing.medians import median
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Cost, Obstacle
 from grapevine.script.shared_calls.profile.doubts import Doubts
 from grapevine.script.shared_calls.profile.laps import Laps
-from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, MIXES, ONE_ROW, Recipe
+from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, MIXES, ONE_ROW, UNCHECKED, Recipe
 from grapevine.script.shared_calls.tensors.inventory import ReusableInventory
 
 #: Rates are those of so many last calls.
@@ -131,7 +131,8 @@ class Kind:
     """number: identifies it on all machines. label: names it for the user. recipe: None before the first trial. due: the number of the call
     with the first trial, or with the next one after an obstacle. doubts: they cause the trials of divided calls. is_whole: whether its
     backward pass needs all rows on each machine. whole_seconds: the time of its whole calls. untried_step: that of the first divided call
-    since the last trial. draws: as in its first recipe with a form, on which all machines agree."""
+    since the last trial. draws: as in its first recipe with a form, on which all machines agree.
+    is_first: whether it is the first kind of its module, or the first that trains. unchecked_seconds: of a forward pass before its check."""
 
     def __init__(self, number: int, label: str, first_step: int) -> None:
         self.number = number
@@ -140,6 +141,8 @@ class Kind:
         self.costs = Costs()
         self.recipe: Recipe | None = None
         self.due: float = 1
+        self.is_first = False
+        self.unchecked_seconds = 0.0
         self.doubts = Doubts()
         self.untried_step: int | None = None
         self.draws: bool | None = None
@@ -156,6 +159,16 @@ class Kind:
             self.costs.laps.end()
         self.costs.add_call(rows, work)
         self.last_step = step
+
+    @property
+    def is_unchecked(self) -> bool:
+        return self.recipe is None or self.recipe.obstacle == UNCHECKED
+
+    def postpone(self) -> None:
+        """Replicate the next calls without the check that is due. The pauses grow, because each request costs a round trip."""
+        count = self.costs.num_calls
+        self.due = count + 1 + count // 8 if self.is_unchecked else 2 * count
+        self.recipe = self.recipe or Recipe(UNCHECKED)
 
     def learn(self, recipe: Recipe) -> None:
         """Record the result of a trial. An obstacle that can vanish, such as the filling of a cache, is tried again at growing intervals.

@@ -19,6 +19,7 @@ UNCLEAR: Final = "its results are the same for all samples"
 SCRIPTED: Final = "it contains TorchScript, whose state a trial can't see"
 MEANS: Final = "the weights of its samples in a mean are unknown"
 SHAPES: Final = "the dimensions of its results depend on the number of samples"
+UNCHECKED: Final = "its shardability check would exceed the time budget"
 #: With these obstacles, no machine may leave the call out.
 IMPURE: Final = (KEEPS, HOOKS, RESULTS)
 

@@ -271,7 +271,7 @@ class FastForward:
         self._follows_end, exchanges.has_zeros = state["is_final"], False
         self._final = state if state["is_final"] else None
         for kind in exchanges.gain.kinds:
-            if kind.recipe is not None and (kind.recipe.obstacle or kind.was_tried_on_zeros):
+            if kind.recipe and not kind.is_unchecked and (kind.recipe.obstacle or kind.was_tried_on_zeros):
                 kind.due = 0  # its trial has seen wrong weights or inputs
         exchanges.gain.begin()
         if exchanges.link.view.can_resume:

@@ -4,6 +4,8 @@
 2. The real batch is computed at once and in two pieces, without gradients.
 3. The few rows are computed in two pieces too, with gradients. These show a dependence that the results hide, as behind a layer of zeros.
 
+If the few rows are the whole batch, 2 and 3 use the same pieces.
+
 Results that differ between shapes must pass two more tests. At the same shape, where a device rounds in the same way, rows must not depend
 on the other rows. And the difference must not exceed the measured effect of rounding (rounding.py)."""
 
@@ -24,10 +26,12 @@ from grapevine.script.shared_calls.profile.recipe import (
     SHAPES,
     UNCLEAR,
     Contradicted,
+    Join,
     Recipe,
 )
 from grapevine.script.shared_calls.tensors.rows import cut_rows, take_rows
-from grapevine.script.shared_calls.trials.joins import EQUAL, Pieces, is_telling, weight_of
+from grapevine.script.shared_calls.trials.joins import EQUAL, Pieces, is_telling, possible_joins, weight_of
+from grapevine.script.shared_calls.trials.observing import Seen
 from grapevine.script.shared_calls.trials.rounding import SMALL_COUNT, error_of
 from grapevine.script.shared_calls.trials.sandbox import How, Run
 
@@ -62,6 +66,7 @@ class Comparison:
         self._noise: list[float] = []  # the measured rounding of each result
         self._gradient_noise: Tensor | None = None
         self._independent: set[int] = set()  # the results that have passed the test at the same shape
+        self._pieces: list[Run] = []  # of the whole batch, if their gradients can stand for those of the few rows
 
     def _run(self, leaves: Sequence[Any], how: How) -> Run:
         return self._compute(leaves, how._replace(chance=self._chance))
@@ -99,9 +104,39 @@ class Comparison:
         leaves = cut_rows(self._leaves, self.cuts, range(size))
         whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
         split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1  # an odd number divides groups of rows
-        self._compare(leaves, whole, [How(self.cuts, rows) for rows in (range(split), range(split, size))])
+        halves = range(split), range(split, size)
+        if whole.gradients:
+            self._compare_with_gradients(halves)
+        else:
+            self._compare(leaves, whole, [How(self.cuts, rows) for rows in halves])
         if not any(map(is_telling, whole.results, self._recipe.joins)):
             raise Contradicted(UNCLEAR)
+
+    def _compare_with_gradients(self, halves: Sequence[range]) -> None:
+        """Compare a batch of only the few rows. The backward passes need the joins, which are known only after both pieces.
+        So each piece guesses them, and its gradients are used if it was right."""
+        whole, guesses = self._of_few, dict[range, tuple[tuple[Join, ...], float]]()
+
+        def seeds(rows: range, results: list[Tensor], seen: Seen) -> list[Tensor | None]:
+            if len(results) != len(whole.results):
+                raise Contradicted(RESULTS)
+            joins = tuple(possible_joins(each, [part])[0] for each, part in zip(whole.results, results, strict=True))
+            pairs = zip(seen.denominators, whole.seen.denominators, strict=False)
+            share = next((own / total for own, total in pairs if total and own != total), len(rows) / self.size)
+            found = self._weighted_seeds(rows, joins, share)
+            if any(seed is not None and seed.shape != part.shape for seed, part in zip(found, results, strict=True)):
+                return [None] * len(results)
+            guesses[rows] = joins, share
+            return found
+
+        def is_right(rows: range) -> bool:
+            (joins, share), recipe = guesses.get(rows, ((), 0.0)), self._recipe
+            return joins == recipe.joins and (
+                "mean" not in joins or math.isclose(share, self._share(recipe.counts, self._few, rows), rel_tol=EQUAL)
+            )
+
+        runs = self._compare(self._few, whole, [How(self.cuts, rows, partial(seeds, rows)) for rows in halves])
+        self._pieces = runs if all(map(is_right, halves)) else []
 
     def _compare_few(self, split: int) -> None:
         halves = range(split), range(split, self._num_few)
@@ -110,7 +145,8 @@ class Comparison:
             return
         for number in range(1, NUM_SETS + 1):
             hows = [How(self.cuts, rows, partial(self._seeds_of, rows)) for rows in halves]
-            if self._has_same_gradients(self._compare(self._few, self._of_few, hows)):
+            pieces, self._pieces = self._pieces or self._compare(self._few, self._of_few, hows), []
+            if self._has_same_gradients(pieces):
                 break
             if number == NUM_SETS:
                 raise Contradicted(MIXES)
@@ -242,10 +278,13 @@ class Comparison:
 
     # gradients
 
-    def _seeds_of(self, rows: range, _: list[Tensor]) -> list[Tensor | None]:
-        """Return the gradients of a piece's results that belong to those of the few rows."""
-        share, seeds = self._share(self._recipe.counts, self._few, rows), list[Tensor | None]()
-        for seed, join in zip(_seeds(self._of_few.results), self._recipe.joins, strict=True):
+    def _seeds_of(self, rows: range, *_: object) -> list[Tensor | None]:
+        return self._weighted_seeds(rows, self._recipe.joins, self._share(self._recipe.counts, self._few, rows))
+
+    def _weighted_seeds(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
+        """Return the gradients of a piece's results that belong to those of the few rows. share: the piece's weight in a mean."""
+        seeds: list[Tensor | None] = []
+        for seed, join in zip(_seeds(self._of_few.results), joins, strict=True):
             weight = weight_of(join, share, len(rows) / self._num_few)
             if seed is None or not weight:
                 seeds.append(None)
@@ -274,7 +313,7 @@ def _has_nan(run: Run) -> bool:
     return any(each.is_floating_point() and each.numel() and each.max().isnan() for each in run.results)
 
 
-def _seeds(results: list[Tensor]) -> list[Tensor | None]:
+def _seeds(results: list[Tensor], *_: object) -> list[Tensor | None]:
     """Return irregular gradients of about the same norm for all results."""
     seeds: list[Tensor | None] = []
     for number, each in enumerate(results):

@@ -5,10 +5,15 @@ A large model has thousands of them. So all items stand in one list, and the usu
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from operator import is_
+from types import CodeType, FunctionType
 from typing import Any
 
+from torch.utils.hooks import RemovableHandle
+
+from grapevine.script.shared_calls.tensors.call_context import KNOWN_PACKAGES
 from grapevine.script.shared_calls.tensors.trees import PLAIN
 
 
@@ -49,6 +54,34 @@ class Containers:
             else:
                 container.clear()
                 (container.update if isinstance(container, set) else container.extend)(old)
+
+
+def is_renewed(container: Any, old: Any) -> bool:
+    """Return whether a dict has only got new objects with the meaning of its old ones.
+
+    Switching gradient checkpointing off and on does that: it makes a new `partial`, and registers the same forward hook once more."""
+    if not isinstance(container, dict):
+        return False
+    if container.keys() == old.keys():
+        return all(_is_equivalent(value, container[key]) for key, value in old.items())
+    hooks = [{_code_of_hook(*item) for item in each.items()} for each in (old, container)]
+    return hooks[0] == hooks[1] and None not in hooks[0]
+
+
+def _code_of_hook(key: object, value: object) -> CodeType | None:
+    if type(key) is not int or not isinstance(value, FunctionType) or value.__closure__ or value.__defaults__:
+        return None
+    return value.__code__ if str(value.__module__).partition(".")[0] in KNOWN_PACKAGES else None
+
+
+def _is_equivalent(old: Any, new: Any) -> bool:
+    if is_same(old, new) or type(old) is type(new) is RemovableHandle:
+        return True
+    if type(old) is not type(new):
+        return False
+    if type(old) is partial:
+        return _is_equivalent(*([each.func, *each.args, *chain(*each.keywords.items())] for each in (old, new)))
+    return type(old) is list and len(old) == len(new) and all(map(_is_equivalent, old, new))
 
 
 def is_same(old: Any, new: Any) -> bool:

@@ -49,12 +49,17 @@ class Pieces(NamedTuple):
         return error_of(sum(terms, torch.zeros_like(whole)), whole, scale)
 
     def best_join(self, whole: Tensor, parts: Sequence[Tensor]) -> Join:
-        sizes = (enumerate(zip(part.shape, whole.shape, strict=False)) for part in parts)
-        if dims := [dim for each in sizes for dim, (a, b) in each if a != b]:
-            return min(dims)
-        # A number that is equal for both pieces can be an accuracy, and a mean suits a constant too.
-        joins: list[Join] = ["mean", "same", "sum"] if not whole.dim() and whole.any() else ["same", "sum", "mean"]
-        return min(joins, key=lambda join: max(self.error(join, whole, parts), EQUAL))
+        joins = possible_joins(whole, parts)
+        return min(joins, key=lambda join: max(self.error(join, whole, parts), EQUAL)) if joins[1:] else joins[0]
+
+
+def possible_joins(whole: Tensor, parts: Sequence[Tensor]) -> list[Join]:
+    """Return the joins that fit the shapes, the most likely one first."""
+    sizes = (enumerate(zip(part.shape, whole.shape, strict=False)) for part in parts)
+    if dims := [dim for each in sizes for dim, (a, b) in each if a != b]:
+        return [min(dims)]
+    # A number that is equal for both pieces can be an accuracy, and a mean suits a constant too.
+    return ["mean", "same", "sum"] if not whole.dim() and whole.any() else ["same", "sum", "mean"]
 
 
 def is_telling(result: Tensor, join: Join) -> bool:

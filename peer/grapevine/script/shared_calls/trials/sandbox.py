@@ -30,8 +30,8 @@ from grapevine.script.shared_calls.trials.rounding import NUM_SUMS, folded
 from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system import torch_internals as internals
 
-#: Returns the gradient of each result of a run.
-Seeds: TypeAlias = Callable[[list[Tensor]], Sequence[Tensor | None]]
+#: Returns the gradient of each result of a run, after its forward pass.
+Seeds: TypeAlias = Callable[[list[Tensor], Seen], Sequence[Tensor | None]]
 
 
 class How(NamedTuple):
@@ -136,7 +136,7 @@ class Sandbox:
                 if self._watch.has_changed():
                     raise Contradicted(KEEPS)
                 if how.seeds is not None and records:
-                    seeds = how.seeds(results)
+                    seeds = how.seeds(results, observer.seen)
                     with observer.observing():
                         backward(results, seeds)
                     if self._watch.has_changed():

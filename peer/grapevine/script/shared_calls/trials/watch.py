@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.tensors.trees import PLAIN
-from grapevine.script.shared_calls.trials.containers import Containers, is_same
+from grapevine.script.shared_calls.trials.containers import Containers, is_renewed, is_same
 from grapevine.script.shared_calls.trials.contents import KINDS, Contents
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
@@ -170,7 +170,8 @@ class Watch:
         """Return the names of the variables outside that have changed."""
         return {name for place, name, old in self._variables if _read(place, name) is not old}
 
-    def has_changed(self) -> bool:
+    def has_changed(self, *, may_renew: bool = False) -> bool:
+        """Return whether the state differs. may_renew: whether equivalent new objects count as the old ones."""
         for number, (place, name, old) in enumerate(self._variables):
             new = _read(place, name)
             is_counter = (
@@ -179,7 +180,7 @@ class Watch:
             if not (is_counter or is_same(old, new)):
                 return True
         return (
-            any(self._containers.changes())
+            not all(may_renew and is_renewed(*each) for each in self._containers.changes())
             or any(len(container) != length for container, length in self._lengths)
             or self._inside.has_changed()
         )

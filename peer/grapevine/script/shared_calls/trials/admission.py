@@ -1,0 +1,88 @@
+"""Decides whether a forward pass that is not known to be shardable gets its shardability check now, or is replicated without one.
+
+All peers must decide alike, because a checked forward pass draws other random numbers, and numbers its inner calls differently. But each
+peer has its own clock. So each proposes what its budget allows, and the first proposal that reaches the leader counts. Late peers and
+checkpoints get these decisions too."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from torch import nn
+
+from grapevine.protocols.shared_calls.messages import Position
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import UNCHECKED, UNCLEAR
+
+#: An inner module with this fraction of the parameters is the body of its model, as inside a wrapper that logs the loss.
+BODY: Final = 0.9
+#: The first call often fills a cache, so the first check of a model includes a repetition in its second call.
+FIRST_CALLS: Final = 2
+#: A check takes about as long as this many forward passes, with gradients and without.
+TRAINING_PASSES, EVALUATION_PASSES = 6, 3
+
+
+class Admission:
+    """Admits the checks of one script. It follows the open forward passes, to tell models from their inner modules."""
+
+    def __init__(self) -> None:
+        self._open: list[nn.Module] = []
+        self._refused_at: dict[bool, Position] = {}  # the last outermost call with a refusal, for new and known kinds
+
+    @contextmanager
+    def inside(self, module: nn.Module) -> Iterator[None]:
+        """Treat the modules that a `with` block calls as inner modules of this one."""
+        self._open.append(module)
+        try:
+            yield
+        finally:
+            self._open.pop()
+
+    def is_free(self, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
+        """Return whether the budget does not apply: to the first check of a model or of its body, and after a fast-forward."""
+        if not kind.due:
+            return True
+        if not (kind.is_first and kind.costs.num_calls <= FIRST_CALLS):
+            return False
+        if not self._open:
+            return True
+        # The body waits for the second call, in which the whole model may pass.
+        is_child = len(self._open) == 1 and is_training and kind.costs.num_calls == FIRST_CALLS
+        return is_child and self._is_main(module)
+
+    def admits(self, exchanges: Exchanges, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
+        """Return the decision of the cluster about a check that is not free. It takes a round trip to the leader."""
+        is_new, call = kind.recipe is None, exchanges.position[:2]
+        # One refusal stands for the later inner modules. A late peer repeats failed checks at other calls, so these ask separately.
+        is_queued = kind.is_unchecked and exchanges.is_nested
+        if is_queued and self._refused_at.get(is_new) == call:
+            return False
+        seconds = self._needed_seconds(kind, module, is_training=is_training)
+        # A checkpoint without decisions is from a version that ran all checks at once.
+        proposal = not exchanges.is_exact or exchanges.budget.allows(time.monotonic(), seconds)
+        is_admitted = exchanges.agree(f"check {kind.number}", proposal=proposal)
+        if is_queued and not is_admitted:
+            self._refused_at[is_new] = call
+        return is_admitted
+
+    def _needed_seconds(self, kind: Kind, module: nn.Module, *, is_training: bool) -> float:
+        """Return the balance that a check needs. That is its expected duration, which is unknown in the first call."""
+        if kind.recipe is None:
+            return math.inf
+        if is_training and kind.recipe.obstacle in (UNCHECKED, UNCLEAR) and self._is_main(module):
+            return 0.0  # it may overdraw the budget, because nearly all of the speedup depends on it
+        if kind.is_unchecked:
+            return kind.unchecked_seconds * (TRAINING_PASSES if is_training else EVALUATION_PASSES)
+        return kind.doubts.trial_seconds
+
+    def _is_main(self, module: nn.Module) -> bool:
+        return not self._open or _size(module) >= BODY * _size(self._open[0])
+
+
+def _size(module: nn.Module) -> int:
+    return sum(each.numel() for each in module.parameters() if not nn.parameter.is_lazy(each))
