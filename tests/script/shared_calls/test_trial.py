@@ -74,6 +74,35 @@ def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_c
         assert trial(Model(function)).obstacle == obstacle
 
 
+@pytest.mark.parametrize(
+    ("function", "joins"),
+    [
+        (lambda _, z, y: (z, z.T, F.cross_entropy(z, y)), (0, 1, "mean")),
+        (lambda _, z, y: (z.square().sum(), z.sum(0)), ("sum", "sum")),  # its pieces guess other joins
+        (lambda _, z, y: z + (z.mean(0) - z.mean(0).detach()), None),
+        (lambda _, z, y: z.square().sum() + (len(z) * (z - z.detach())).sum(), None),
+        (lambda _, z, y: z.square().mean() + (z - z.detach()).sum(), None),
+        (lambda _, z, y: z @ z.T, None),
+    ],
+)
+def test_a_batch_of_two_shows_joins_and_mixed_gradients(function: Callable[..., Any], joins: object) -> None:
+    torch.manual_seed(0)
+    recipe = trial(Model(function), rows=2)
+    assert (recipe.obstacle or recipe.joins) == (joins or MIXES)
+
+
+def test_a_batch_of_two_with_padding_costs_two_steps() -> None:
+    layer, sizes = nn.Linear(4, 3), []
+    x, y = torch.arange(24.0).sin().view(2, 3, 4), torch.tensor([[1, 2, 1], [2, -100, -100]])
+
+    def compute(arguments: Any) -> Tensor:
+        sizes.append(len(arguments[0][0]))
+        return F.cross_entropy(layer(arguments[0][0]).flatten(0, 1), arguments[0][1].flatten())
+
+    assert Trial(layer, take_apart(((x, y), {})), compute).run().joins == ("mean",)
+    assert sizes == [2, 1, 1]
+
+
 def test_a_batch_of_one_is_no_evidence() -> None:
     assert trial(Model(lambda _, z, y: z - z.mean(0)), rows=1).obstacle == ONE_ROW
 
@@ -134,7 +163,9 @@ def test_shards_have_two_rows_if_one_row_is_squeezed() -> None:
     assert (recipe.obstacle, recipe.min_rows) == ("", 2)
 
 
-@pytest.mark.parametrize(("rows", "min_batch_norm", "steps"), [(2, 1, 3), (4, 1, 2), (64, 1, 1), (30, 16, 0.1)])
+@pytest.mark.parametrize(
+    ("rows", "min_batch_norm", "steps"), [(2, 1, 2), (3, 1, 2), (4, 1, 2), (64, 1, 1), (30, 16, 0.1)]
+)
 def test_it_costs_few_steps(rows: int, min_batch_norm: int, steps: float) -> None:
     model, x = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)), torch.randn(rows, 4)
     passes = []

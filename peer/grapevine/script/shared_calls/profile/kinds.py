@@ -132,7 +132,8 @@ class Kind:
     with the first trial, or with the next one after an obstacle. doubts: they cause the trials of divided calls. is_whole: whether its
     backward pass needs all rows on each machine. whole_seconds: the time of its whole calls. untried_step: that of the first divided call
     since the last trial. draws: as in its first recipe with a form, on which all machines agree.
-    is_first: whether it is the first kind of its module, or the first that trains. unchecked_seconds: of a forward pass before its check."""
+    is_first: whether it is the first kind of its module, or the first that trains.
+    unchecked_seconds: the duration of a forward pass before the first check."""
 
     def __init__(self, number: int, label: str, first_step: int) -> None:
         self.number = number

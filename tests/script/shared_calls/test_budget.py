@@ -1,0 +1,187 @@
+"""Tests that further shardability checks keep to their time budget, and that a postponed check never changes the result."""
+
+from __future__ import annotations
+
+import re
+import time
+from array import array
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.shared_calls.profile.budget import FRACTION, CheckBudget
+from grapevine.script.shared_calls.profile.recipe import KEEPS, MIXES, UNCHECKED
+from tests.ports import free_address
+from tests.script.machines import Start
+from tests.script.scripts.open_end import OpenEnd
+from tests.script.shared_calls.imagined import Imagined, habits, imagined
+from tests.script.test_machines import QUIET, SEEDED, weights
+
+#: The simulated time. A check would restore a global number.
+NOW: Final = array("d", [0.0])
+
+
+class Timed(nn.Linear):
+    """Takes one simulated second for each sample."""
+
+    def __init__(self) -> None:
+        super().__init__(4, 4)
+
+    def forward(self, x: Tensor) -> Tensor:
+        NOW[0] += len(x)
+        return super().forward(x).tanh()
+
+
+@contextmanager
+def on_a_budget() -> Iterator[Imagined]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "monotonic", lambda: NOW[0])
+        NOW[0] = 0.0
+        with imagined() as cluster:
+            cluster.budget = CheckBudget(0.0)
+            yield cluster
+
+
+def test_the_balance_grows_with_the_time_and_an_overdraft_must_be_repaid() -> None:
+    budget = CheckBudget(100.0, allowance=1.0)
+    assert budget.allows(100.0, 1.0)
+    assert not budget.allows(100.0, 1.5)
+    assert budget.allows(100.0 + 0.6 / FRACTION, 1.5)
+    budget.spend(3.0)
+    assert not budget.allows(100.0 + 1.9 / FRACTION)
+    assert budget.allows(100.0 + 2.1 / FRACTION)
+
+
+def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> None:
+    def train(cluster: Imagined | None) -> list[float]:
+        torch.manual_seed(0)
+        model = habits.Around(lambda self, x: self.d(self.c(self.b(self.a(x - x.mean(0))))))
+        model.a, model.b, model.c, model.d = Timed(), Timed(), Timed(), Timed()
+
+        def data() -> Iterator[Any]:
+            for step in range(60):
+                if cluster is not None and step:
+                    assert cluster.budget.allows(NOW[0])
+                    assert step > 10 or cluster.obstacles == [MIXES, *[UNCHECKED] * 4]
+                NOW[0] += 150.0  # the rest of the step
+                yield next(habits.batches())
+
+        return habits.train(model, data=data())[1]  # type: ignore[no-any-return]
+
+    expected = train(None)
+    with on_a_budget() as cluster:
+        assert train(cluster) == pytest.approx(expected, rel=1e-4)
+    assert cluster.obstacles == [MIXES, "", "", "", ""]
+    assert cluster.num_divided > 60
+
+
+def logging(self: Any, x: Tensor) -> Any:
+    self.last = self.net(x)
+    return self.last
+
+
+def caching(self: Any, x: Tensor) -> Any:
+    self.cache = "filled"
+    return self.net(x)
+
+
+@pytest.mark.parametrize(("forward", "obstacles"), [(logging, [KEEPS, ""]), (caching, ["", UNCHECKED])])
+def test_the_body_of_a_model_is_checked_in_the_second_step_unless_the_model_passes(
+    forward: Any, obstacles: list[str]
+) -> None:
+    with on_a_budget() as cluster:
+        habits.train(habits.Around(forward, net=Timed()))
+    assert (cluster.obstacles, cluster.num_divided) == (obstacles, habits.STEPS - 1)
+    assert cluster.budget.allows(NOW[0]), "these checks are free"
+
+
+def test_a_changed_option_is_replicated_while_the_budget_is_overdrawn() -> None:
+    def forward(self: Any, x: Tensor, mode: str) -> Any:
+        return self.net(x - x.mean(0) if mode == "mixes" else x)
+
+    model, x = habits.Around(forward, net=Timed()), torch.randn(12, 4)
+    expected = model(x, "mixes")
+    with on_a_budget() as cluster:
+        model(x, "first")
+        model(x, "second")
+        assert cluster.num_divided == 2
+        spent = cluster.budget.spent
+        torch.testing.assert_close(model(x, "mixes"), expected)
+        model(x, "third")
+        assert (cluster.num_divided, cluster.budget.spent) == (2, spent)
+        NOW[0] += spent / FRACTION
+        model(x, "third")
+        assert cluster.num_divided == 3
+
+
+def test_another_autograd_graph_is_replicated_while_the_budget_is_overdrawn() -> None:
+    def forward(self: Any, x: Tensor) -> Any:
+        z = self.net(x)
+        return z - z.mean(0) if (x > 50).any() else z
+
+    model, x = habits.Around(forward, net=Timed()), torch.randn(12, 4)
+    expected = model(large := x + 100 * torch.arange(12.0)[:, None].remainder(2))
+    with on_a_budget() as cluster:
+        model(x)
+        cluster.budget.spend(1e6)
+        torch.testing.assert_close(model(large), expected)
+    assert (cluster.obstacles, cluster.num_divided, cluster.budget.spent) == ([""], 1, 1e6)
+
+
+def test_a_restored_generator_repeats_sharded_dropout_without_a_budget() -> None:
+    model, x = nn.Sequential(Timed(), nn.Dropout()), torch.randn(12, 4)
+    with on_a_budget() as cluster:
+        cluster.budget.spend(1e6)
+        with torch.random.fork_rng():
+            before = model(x)
+        with torch.no_grad():
+            torch.testing.assert_close(model(x), before)
+    assert cluster.num_divided == 1
+
+
+#: The model mixes its samples, and its two blocks have dropout. The budget of each peer allows checks from the step in its argument on.
+UNLIKE_BUDGETS: Final = """
+from grapevine.script.shared_calls.profile.budget import CheckBudget
+
+class Model(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x - x.mean(0))
+
+def show(step):
+    global rows_computed
+    CheckBudget.allows = lambda *_: step + 1 >= int(sys.argv[1])
+    print("rows", step, rows_computed)
+    rows_computed = 0
+
+show(-1)
+model = Model(*(nn.Sequential(nn.Linear(4, 4), nn.Dropout(), Slow()) for _ in range(2)))
+train(model, torch.optim.SGD(model.parameters(), 0.1), steps=None, after_backward=show)
+print("next number", torch.rand(()).item())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_peers_with_other_budgets_check_in_the_same_step(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
+    """Dropout uses the script's generator only until the check. So one step of difference would change the weights and that generator."""
+    (tmp_path / "train.py").write_text(SEEDED + UNLIKE_BUDGETS)
+    words = *QUIET, "--join", free_address(), "--min-peers", "2", "train.py"
+    started = [machine(*words, "3")]
+    started[0].wait_for("as peer")
+    started.append(machine(*words, "7"))
+    started[0].wait_for(r"^rows \d+ (1?\d|2\d)$", count=3)
+    started[0].wait_until_ahead("^step ")
+    started.append(machine(*words, "0"))
+    started[2].wait_for("has the weights of the others")
+    open_end.end()
+    outputs = [each.finish() for each in started]
+    assert "rows 2 32\n" in outputs[0]
+    assert len({re.findall("^next number .*", each, re.MULTILINE)[0] for each in outputs}) == 1
+    for each in outputs:
+        assert "different" not in each
+        assert weights(each)[0] == pytest.approx(weights(outputs[0])[0], abs=1e-5)
