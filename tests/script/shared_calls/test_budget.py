@@ -100,6 +100,19 @@ def test_the_body_of_a_model_is_checked_in_the_second_step_unless_the_model_pass
     assert cluster.budget.allows(NOW[0]), "these checks are free"
 
 
+def test_evaluations_of_a_model_and_of_its_parts_wait_for_the_budget_but_a_second_model_does_not() -> None:
+    model, teacher, x = nn.Sequential(Timed()), Timed(), torch.randn(12, 4)
+    with on_a_budget() as cluster:
+        model(x)
+        with torch.no_grad():
+            for each in (model, model[0], teacher) * 2:
+                each(x)
+            assert cluster.obstacles == ["", UNCHECKED, UNCHECKED, ""]
+            NOW[0] += 100 / FRACTION
+            model(x)
+    assert cluster.obstacles[1] == ""
+
+
 def test_a_changed_option_is_replicated_while_the_budget_is_overdrawn() -> None:
     def forward(self: Any, x: Tensor, mode: str) -> Any:
         return self.net(x - x.mean(0) if mode == "mixes" else x)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
+from weakref import WeakSet
 
 from torch import nn
 
@@ -32,6 +33,7 @@ class Admission:
 
     def __init__(self) -> None:
         self._open: list[nn.Module] = []
+        self._parts = WeakSet[nn.Module]()  # the modules inside the models
         self._refused_at: dict[bool, Position] = {}  # the last outermost call with a refusal, for new and known kinds
 
     @contextmanager
@@ -50,7 +52,8 @@ class Admission:
         if not (kind.is_first and kind.costs.num_calls <= FIRST_CALLS):
             return False
         if not self._open:
-            return True
+            self._parts.update(each for each in module.modules() if each is not module)
+            return is_training or module not in self._parts  # `generate` calls the encoder of a model directly
         # The body waits for the second call, in which the whole model may pass.
         is_child = len(self._open) == 1 and is_training and kind.costs.num_calls == FIRST_CALLS
         return is_child and self._is_main(module)
@@ -85,4 +88,4 @@ class Admission:
 
 
 def _size(module: nn.Module) -> int:
-    return sum(each.numel() for each in module.parameters() if not nn.parameter.is_lazy(each))
+    return sum(each.numel() for each in module.parameters())
