@@ -2,6 +2,7 @@
 
 The planner stops sharing a call if sharing is measured to be slower, and retries less and less often. On a busy computer that happens at
 random, so a test could never wait for a shard. tests/protocols/shared_calls tests these decisions in virtual time.
+For the same reason, shardability checks have no time limit here. tests/script/shared_calls/test_budget.py tests their budget.
 
 As a program, this file is the command `grapevine` with such a planner."""
 
@@ -13,6 +14,7 @@ from typing import Final
 
 from grapevine.protocols.shared_calls import planning, step_choice
 from grapevine.protocols.shared_calls.retries import Retries
+from grapevine.script.shared_calls.profile import budget
 from grapevine.script.shared_calls.profile.step_timer import CONTENTION
 
 #: A model that sleeps for at least this long in each call stays shared. Shorter calls get the usual decisions.
@@ -42,6 +44,7 @@ def install() -> None:
     for module in (planning, step_choice):
         assert vars(module)["Retries"] in (Retries, SteadyRetries)
         vars(module).update(Retries=SteadyRetries)
+    budget.ALLOWANCE_SECONDS = math.inf
 
 
 if __name__ == "__main__":

@@ -129,7 +129,7 @@ class Advice(NamedTuple):
     def _why_whole(self, kind: Kind) -> str:
         if kind.last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
             return "trials"
-        if kind.recipe is None:
+        if kind.recipe is None or kind.is_unchecked:
             return "trials"
         if kind.recipe.obstacle or kind.is_whole:
             return "rows" if kind.recipe.obstacle == ONE_ROW else "whole"
