@@ -83,6 +83,8 @@ is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
 )
 #: Inside this context, torch does not call the `__torch_function__` of subclasses.
 as_plain_tensors: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C.DisableTorchFunctionSubclass")
+#: Inside this context, it calls them again.
+with_torch_function: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C._EnableTorchFunction")
 #: Returns the operators that TorchScript uses for functions, by the ids of these.
 script_operators: Final[Callable[[], dict[int, str]]] = _find("torch.jit._builtins:_get_builtin_table")
 

@@ -47,7 +47,8 @@ from grapevine.script.shared_calls.reduction.placeholders import Placeholders
 from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
-from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
+from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
+from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart, unwrapped
 from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.state.scope import JoinScope, join_scope
 from grapevine.system.torch_internals import (
@@ -203,6 +204,7 @@ class Hooks:
         ) is None:
             return None
         exchanges, pending, forward = self.parts
+        arguments = arguments and unwrapped(arguments)
         work = ModuleCall(
             exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
         )
@@ -366,8 +368,8 @@ class Hooks:
 
     def _log_loss(self, loss: Any) -> None:
         """A loss can contain a penalty on the weights, which are old in a fast-forward."""
-        if type(loss) is Tensor and not (loss.dim() or loss.is_meta or is_transformed()):
-            exchanges = self.parts[0]
+        if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
+            exchanges, loss = self.parts[0], plain_alias(loss)
             self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
             if self.has_trained and self._is_outside():
                 log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
@@ -485,4 +487,5 @@ def _pattern(arguments: Tree) -> tuple[object, ...]:
             pattern.append((leaf.dim(), str(leaf.dtype), fitting, leaf.requires_grad, leaf.is_leaf))
         else:
             pattern.append(leaf if isinstance(leaf, bool | None) else type(leaf).__name__)
+    pattern += [(place, each.signature(arguments.leaves[place])) for place, each in arguments.metadata.items()]
     return tuple(pattern)

@@ -27,7 +27,12 @@ from grapevine.script.shared_calls.reduction.gradients import Backward, PendingG
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.graphs import backward
 from grapevine.script.shared_calls.tensors.rows import take_rows
-from grapevine.system.torch_internals import backward_keeps_graph, backward_pass_id, backward_reaches_all_leaves
+from grapevine.system.torch_internals import (
+    as_plain_tensors,
+    backward_keeps_graph,
+    backward_pass_id,
+    backward_reaches_all_leaves,
+)
 
 
 class Output(NamedTuple):
@@ -249,7 +254,8 @@ class DividedCall:
                     gradients.append(gradient)
         if not results:
             return [None] * len(wanted)
-        return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
+        with as_plain_tensors():  # a subclass of the results would pass its type on to the gradients
+            return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
 
     # the script's graph
 

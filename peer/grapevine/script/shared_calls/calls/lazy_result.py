@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Final
 
 import numpy
@@ -63,6 +64,8 @@ ALONG: Final = {
     T.squeeze,
 }
 RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
+#: All other attributes of a `LazyResult` belong to the script.
+OWN_ATTRIBUTES: Final = {"call", "output", "tokens", "_plain", "_kept", "_whole", "_gathered", "_origin"}
 #: A function of a result is gathered at once if it has at most so many bytes.
 SMALL_BYTES: Final = 1 << 17
 OLD_WEIGHTS: Final = "the script reads a large result of the last step of its fast-forward, so its figures for this one batch may be wrong"
@@ -152,6 +155,7 @@ class LazyResult(Tensor):
                 else:
                     self._plain.data = self.whole_values()
                     self._whole = self._plain
+        vars(self._whole).update({name: value for name, value in vars(self).items() if name not in OWN_ATTRIBUTES})
         return self._whole
 
     @property
@@ -280,8 +284,10 @@ class LazyResult(Tensor):
                 or (name.endswith("_") and not name.endswith("__"))
             ):
                 first._before_change()
+        # Another subclass among the arguments must still handle the function, unless the lazy results are out of reach.
+        has_subclass = len(types) > 1 and any(isinstance(each, LazyResult) for each in tree_leaves((args, options)))
         args, options = tree_map_only(LazyResult, LazyResult.whole, (args, options))
-        with as_plain_tensors():
+        with nullcontext() if has_subclass else as_plain_tensors():
             return function(*args, **options)
 
     @classmethod

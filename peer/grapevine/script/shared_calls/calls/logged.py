@@ -6,20 +6,22 @@ from contextlib import suppress
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
 from grapevine.script.devices.transfers import overwrite
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.tensors.packing import describe, pack, travelling, unpack
+from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
 from grapevine.system.torch_internals import tree_leaves
 
 
 def _tensors(result: Any) -> list[Tensor]:
     return [
-        leaf
+        plain_alias(leaf)
         for leaf in tree_leaves(result)
-        if type(leaf) is Tensor and leaf.layout is torch.strided and not (leaf.is_nested or leaf.is_meta)
+        if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter) and has_plain_values(leaf)
+        if leaf.layout is torch.strided and not (leaf.is_nested or leaf.is_meta)
     ]
 
 

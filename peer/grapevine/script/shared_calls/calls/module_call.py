@@ -241,11 +241,13 @@ class ModuleCall(Work):
 
     def whole(self) -> tuple[Any, bytes]:
         result = self._seeded() if self.is_training else _call(self._module, self._given)
+        assert self._arguments is not None
         try:
             tree = take_apart(result, objects=True)
+            form = Form.of(tree, self._arguments)
         except Opaque:
             return result, pack([], False)
-        tensors, form = tensors_of(tree), Form.of(tree)
+        tensors = tensors_of(tree)
         chosen = self._travelling(form, [each.nbytes for each in tensors])
         if not self.kind.costs.num_shared:
             self.kind.costs.result_bytes = float(
@@ -392,7 +394,12 @@ class ModuleCall(Work):
             values = vector.split_with_sizes([each.numel() for each in shards.statistics])
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
-        result = form.build(self._results(call, columns))
+        assert self._arguments is not None
+        tensors = [  # a `LazyResult` can have no other class
+            each.whole() if isinstance(each, LazyResult) and not form.is_plain(number) else each
+            for number, each in enumerate(self._results(call, columns))
+        ]
+        result = form.build(tensors, self._arguments)
         if not self._recipe.fills:
             return result
         filled = self._given[0][0]

@@ -29,7 +29,7 @@ from grapevine.script.shared_calls.tensors.trees import (
 )
 from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import call_module, next_node_number, version_of
+from grapevine.system.torch_internals import call_module, next_node_number, version_of, with_torch_function
 
 STALE: Final = (
     "this machine must compute rows of a call again, but the script has changed the weights since that call; read its results and "
@@ -161,8 +161,10 @@ class Shards:
 
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
         before = [each.clone() for each in self.statistics]
+        seed = number_of(self.chance.seed, rows.start)
         try:
-            with self._precision.restored(), own_random(self.device, number_of(self.chance.seed, rows.start)):
+            # The backward pass of a tensor subclass turns `__torch_function__` off, but the call had it on.
+            with self._precision.restored(), own_random(self.device, seed), with_torch_function():
                 leaves = list(self._arguments.leaves)
                 for place, alias in zip(self._places, aliases or (), strict=False):
                     leaves[place] = alias
@@ -172,6 +174,7 @@ class Shards:
                 for place in self._places if aliases is None else ():
                     leaves[place] = leaves[place].detach().requires_grad_()
                 arguments = self._arguments.build(leaves)
+                given = take_apart(arguments)
                 first = next_node_number()
                 result = self._call(arguments, aliases)
                 num_nodes = next_node_number() - first
@@ -181,15 +184,16 @@ class Shards:
                 statistic.data.copy_(old)
         try:
             tree = take_apart(result, objects=True)
+            form = Form.of(tree, given)
         except Opaque:
             raise Contradicted(RESULTS) from None
         if watch is not None:
-            given, fills = self._arguments._replace(leaves=leaves), self._recipe.fills
+            fills = self._recipe.fills
             if watch.has_changed() or (not is_filled(arguments, result) if fills else has_changed(given, arguments)):
                 raise Contradicted(KEEPS)
             if (
                 self._recipe.form is None
-                or not Form.of(tree).matches(self._recipe.form)
+                or not form.matches(self._recipe.form)
                 or twins_of(tensors_of(tree)) != self._recipe.twins
             ):
                 raise Contradicted(RESULTS)

@@ -8,15 +8,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from grapevine.script.shared_calls.tensors.subclasses import plain_alias
 from grapevine.system.torch_internals import node_number
 
 
 def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:
-    pairs = [
-        (result if type(result) is Tensor else result.as_subclass(Tensor), each)
-        for result, each in zip(results, gradients, strict=True)
-        if each is not None and result.requires_grad
-    ]
+    with torch.enable_grad():  # inside another backward pass, an alias would have no graph
+        pairs = [
+            (plain_alias(result), each)
+            for result, each in zip(results, gradients, strict=True)
+            if each is not None and result.requires_grad
+        ]
     if pairs:
         torch.autograd.backward([result for result, _ in pairs], [each for _, each in pairs])
 

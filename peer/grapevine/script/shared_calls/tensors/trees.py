@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import copy
-import enum
 from collections import UserDict
-from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import is_dataclass
 from typing import Any, Final, NamedTuple
 
-import torch
 from torch import Tensor
 
+from grapevine.script.shared_calls.tensors.subclasses import PLAIN as PLAIN
+from grapevine.script.shared_calls.tensors.subclasses import Metadata, ResultType, plain_alias
+from grapevine.script.shared_calls.tensors.subclasses import Opaque as Opaque
 from grapevine.system.torch_internals import TREE_NODES
 
-PLAIN: Final = (int, float, str, bytes, type(None), enum.Enum, torch.dtype, torch.device, torch.Size, slice)
 #: Deeper or larger values are not taken apart.
 MAX_DEPTH: Final = 8
 MAX_LEAVES: Final = 4096
@@ -22,19 +22,17 @@ MAX_LEAVES: Final = 4096
 Build = Callable[[Iterator[Any]], Any]
 
 
-class Opaque(Exception):
-    """A value contains an object that can't be taken apart."""
-
-
 class Tree(NamedTuple):
     """leaves: tensors and plain values. shape: the types and keys of the containers. in_objects: the numbers of the leaves that are
-    attributes of objects, such as a cache. lengths: of the lists and tuples that hold plain values."""
+    attributes of objects, such as a cache. lengths: of the lists and tuples that hold plain values. metadata: of the tensors that
+    have a subclass or attributes, by their numbers."""
 
     leaves: list[Any]
     shape: tuple[object, ...]
     in_objects: frozenset[int]
     lengths: frozenset[int]
     builder: Build
+    metadata: Mapping[int, Metadata]
 
     def build(self, leaves: Sequence[Any]) -> Any:
         """Return new containers with these leaves."""
@@ -67,7 +65,10 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
         builder = visit(value, 0, False)
     finally:
         del visit  # it refers to itself, which would keep the leaves alive until a garbage collection
-    return Tree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder)
+    metadata = {
+        place: found for place, leaf in enumerate(leaves) if isinstance(leaf, Tensor) and (found := Metadata.of(leaf))
+    }
+    return Tree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder, metadata)
 
 
 def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable[[list[Any]], Any], bool]:
@@ -109,27 +110,55 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
     return [vars(node)[name] for name in names], names, make, not is_data
 
 
+def unwrapped(arguments: Tree) -> Tree | None:
+    """Return a tree whose leaves are plain tensors, and that builds them with their classes and attributes. None if that is impossible."""
+    metadata, builder = arguments.metadata, arguments.builder
+    if not metadata:
+        return arguments
+    if any(each.attributes is None for each in metadata.values()):
+        return None
+
+    def build(leaves: Iterator[Any]) -> Any:
+        return builder(metadata[place].wrap(leaf) if place in metadata else leaf for place, leaf in enumerate(leaves))
+
+    leaves = [plain_alias(leaf) if place in metadata else leaf for place, leaf in enumerate(arguments.leaves)]
+    return arguments._replace(leaves=leaves, builder=build)
+
+
 class Form(NamedTuple):
-    """What the results of a kind of call have in common: everything but the content of their tensors. tree: it has no tensors, but their
-    types."""
+    """What the results of a kind of call have in common: everything but the content of their tensors.
+
+    Attributes:
+        tree: In place of each tensor, it has the class `Tensor` or a `ResultType`.
+        places: The indices of these leaves.
+    """
 
     tree: Tree
     places: tuple[int, ...]
 
     @classmethod
-    def of(cls, tree: Tree) -> Form:
+    def of(cls, tree: Tree, arguments: Tree) -> Form:
+        """Raises Opaque if a tensor can't be restored from its values and the arguments."""
         places = tuple(number for number, leaf in enumerate(tree.leaves) if isinstance(leaf, Tensor))
-        leaves = [type(leaf) if isinstance(leaf, Tensor) else leaf for leaf in tree.leaves]
-        return cls(tree._replace(leaves=leaves), places)
+        leaves = [Tensor if isinstance(leaf, Tensor) else leaf for leaf in tree.leaves]
+        for place, metadata in tree.metadata.items():
+            leaves[place] = ResultType.of(metadata, arguments.metadata)
+        return cls(tree._replace(leaves=leaves, metadata={}), places)
 
     def matches(self, other: Form) -> bool:
         return (self.tree.shape, self.tree.leaves) == (other.tree.shape, other.tree.leaves)
 
-    def build(self, tensors: Sequence[Tensor]) -> Any:
+    def is_plain(self, number: int) -> bool:
+        """Return whether a result is a plain tensor without attributes."""
+        return self.tree.leaves[self.places[number]] is Tensor
+
+    def build(self, tensors: Sequence[Tensor], arguments: Tree) -> Any:
+        """Return the result of a call. The tensors get their classes and attributes in place."""
         leaves = list(self.tree.leaves)
         for place, tensor in zip(self.places, tensors, strict=True):
-            is_subclass = leaves[place] not in (Tensor, torch.nn.Parameter)
-            leaves[place] = tensor.as_subclass(leaves[place]) if is_subclass else tensor
+            if leaves[place] is not Tensor:
+                leaves[place].restore(tensor, arguments.metadata)
+            leaves[place] = tensor
         return self.tree.build(leaves)
 
 
@@ -143,9 +172,12 @@ def is_filled(arguments: Any, result: Any) -> bool:
 
 
 def has_changed(given: Tree, arguments: Any) -> bool:
-    """Return whether a call has changed the containers of its arguments."""
+    """Return whether a call has changed the containers of its arguments, or the attributes of their tensors."""
     try:
         now = take_apart(arguments)
     except Opaque:
         return True
-    return now.shape != given.shape or any(a is not b for a, b in zip(now.leaves, given.leaves, strict=False))
+    if now.shape != given.shape or now.metadata.keys() != given.metadata.keys():
+        return True
+    is_replaced = any(a is not b for a, b in zip(now.leaves, given.leaves, strict=False))
+    return is_replaced or not all(each.equals(given.metadata[place]) for place, each in now.metadata.items())

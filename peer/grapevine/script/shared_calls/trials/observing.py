@@ -122,6 +122,10 @@ class Observer(internals.TorchDispatchMode):
             self.stop(KEEPS)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        with internals.as_plain_tensors():  # a subclass has already seen the function that calls this operator
+            return self._dispatch(operator, args, options)
+
+    def _dispatch(self, operator: Any, args: Any, options: Any) -> Any:
         facts, options, seen = _facts_of(operator), options or {}, self.seen
         if facts.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)

@@ -124,7 +124,7 @@ class Sandbox:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
                 tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
-                results, depends = tensors_of(tree), {}
+                results, depends, form = tensors_of(tree), {}, Form.of(tree, given)
                 if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
                     raise Opaque
                 if has_changed(others, (arguments[0][1:], arguments[1])) if fills else has_changed(given, arguments):
@@ -156,7 +156,7 @@ class Sandbox:
         owners = () if how.seeds is None else (*self._trained, *inputs)
         sums = fetch([folded(gradients[each]) if each in gradients else none for each in owners])
         values = [each.detach().as_subclass(Tensor) for each in results]
-        return Run(values, Form.of(tree), observer.seen, sums, fills, depends, twins_of(results))
+        return Run(values, form, observer.seen, sums, fills, depends, twins_of(results))
 
 
 def _has_gradient(leaf: Any) -> bool:
