@@ -28,3 +28,7 @@ STEPS: Final = "GRAPEVINE_STEPS"
 HOLD: Final = "GRAPEVINE_HOLD"
 #: The file that a child of a script creates if it has not used the cluster (script/children.py).
 UNUSED: Final = "GRAPEVINE_UNUSED"
+#: A folder for what the first script reads from its standard input, if there are other scripts (script/standard_input.py).
+INPUT: Final = "GRAPEVINE_INPUT"
+#: The name of a file in the folder of FILES. It exists when the first script has ended, so no more input follows.
+INPUT_ENDED: Final = "input-ended"

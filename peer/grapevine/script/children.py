@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import torch
 
-from grapevine.channel.variables import DAEMON, UNUSED
+from grapevine.channel.variables import DAEMON, INPUT, UNUSED
 from grapevine.script.cluster import Cluster
 from grapevine.script.file_access.redirection import is_path
 from grapevine.script.patching import Method, patched
@@ -49,6 +49,7 @@ class Children:
         self._unused = folder / f"unused-{os.getpid()}"
         self._borrower: subprocess.Popen[Any] | None = None
         self._has_noticed = False
+        self._num_started = 0
         self._pid = os.getpid()
 
     @contextmanager
@@ -71,6 +72,9 @@ class Children:
             if not rest and is_list and (child := self._command(words, options)):
                 variable, descriptors = self._cluster.lend()
                 own = {**self._variables, DAEMON: variable, UNUSED: str(self._unused)}
+                self._num_started += 1
+                if (chunks := own.pop(INPUT, None)) and options.get("stdin") is None:
+                    own[INPUT] = f"{chunks}-{self._num_started}"
                 options["env"] = {**(os.environ if options.get("env") is None else options["env"]), **own}
                 options["pass_fds"], options["close_fds"] = (*options.get("pass_fds", ()), *descriptors), True
                 old(process, child, **options)

@@ -41,7 +41,7 @@ except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
 from grapevine.channel.messages import FOR_LIFE
-from grapevine.channel.variables import CORES, DAEMON, FILES, HOLD, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
+from grapevine.channel.variables import CORES, DAEMON, FILES, HOLD, INPUT, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.children import Children
@@ -53,6 +53,7 @@ from grapevine.script.loader.batches import TrainingComplete
 from grapevine.script.loader.passes import OWN_FOLDER
 from grapevine.script.progress import counted_steps
 from grapevine.script.shared_calls.exchanges import Needless
+from grapevine.script.standard_input import common_input
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
@@ -216,7 +217,7 @@ def main() -> NoReturn:
     variable = os.environ.pop(DAEMON)
     own = {
         name: os.environ.pop(name)
-        for name in (LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS, HOLD)
+        for name in (LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS, HOLD, INPUT)
         if name in os.environ
     }
     started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)
@@ -246,6 +247,8 @@ def main() -> NoReturn:
             cluster = Cluster(variable, int(number), ClusterRequest.from_json(request), folder=folder)
             cluster.began_at = time.monotonic() - time.time() + float(own.get(LAUNCHED, LAUNCHED_AT))
             cluster.num_cores = int(own.get(CORES, 0))
+            if INPUT in own:
+                stack.enter_context(common_input(own[INPUT], own[FILES], is_first=not int(number)))
             if PRIVATE in own:
                 files = own_files(Path(own[PRIVATE], OUTSIDE), partial(getattr, cluster, "has_trained"), started_at)
                 cluster.on_first_step = stack.enter_context(files).begin

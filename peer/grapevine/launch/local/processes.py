@@ -21,9 +21,21 @@ from typing import IO, Final
 
 from grapevine.channel.reached import ENDED_WITHOUT, Reached
 from grapevine.channel.reloading import ALL_LOADERS, Reload
-from grapevine.channel.variables import CLUSTER, CORES, DAEMON, FILES, FIRST, PRIVATE, STARTED, WARNINGS
+from grapevine.channel.variables import (
+    CLUSTER,
+    CORES,
+    DAEMON,
+    FILES,
+    FIRST,
+    INPUT,
+    INPUT_ENDED,
+    PRIVATE,
+    STARTED,
+    WARNINGS,
+)
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
+from grapevine.launch.local.inputs import open_inputs
 from grapevine.launch.local.resuming import drop_site_seed, with_site_seed
 from grapevine.launch.local.terminals import hidden_terminal
 from grapevine.launch.local.torchrun import torchrun_variables
@@ -115,6 +127,8 @@ async def _run_workers(
             FILES: files,
             LAUNCHED: str(LAUNCHED_AT),
         }
+        inputs = open_inputs(request.num_loops, stack, is_shown=log_dir is None)
+        shared |= {INPUT: str(Path(files, "input"))} if inputs.is_recorded else {}
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
@@ -139,7 +153,10 @@ async def _run_workers(
             folder = place.cwd if place else None
             first, is_shown = workers[0] if workers else None, log_dir is None and not number
             receipts = stack.enter_context(closing(Receipts(Path(files), number)))
-            workers.append(Worker(number, command, variables, log, first, folder, is_shown=is_shown, receipts=receipts))
+            stdin = inputs.descriptors[number]
+            workers.append(
+                Worker(number, command, variables, log, first, folder, stdin, is_shown=is_shown, receipts=receipts)
+            )
             stack.callback(workers[-1].kill)
             if log_dir is None:
                 workers[-1].on_output = partial(warnings.see, number)
@@ -183,6 +200,8 @@ def _after_first(
         if not all(each.done() for each in ended):
             print_notice("process 0 has failed; the other sites finish the training without it (Ctrl-C stops them)")
 
+    with suppress(OSError):
+        Path(files, INPUT_ENDED).touch()
     events, code = asyncio.get_running_loop(), ended[0].result()
     is_site_lost = _has_crashed(code) and request.has_own_data and Reached.load(files).steps
     if is_site_lost and request.seed is not None and not stopped.is_set():
@@ -314,7 +333,7 @@ class Worker:
     """One process that runs the script. Its output goes to the terminal, or is read here.
 
     words: the command. log: a file for the output. first: the first worker, if this is another one. folder: its current folder, if
-    that is not the usual one. is_shown: whether the process uses the terminal."""
+    that is not the usual one. stdin: a descriptor for its input. is_shown: whether the process uses the terminal."""
 
     def __init__(
         self,
@@ -324,6 +343,7 @@ class Worker:
         log: IO[bytes] | None,
         first: Worker | None = None,
         folder: Path | None = None,
+        stdin: int | None = None,
         *,
         is_shown: bool,
         receipts: Receipts,
@@ -340,7 +360,8 @@ class Worker:
         env |= {"PWD": str(folder)} if folder else {}
         with nullcontext() if is_shown else hidden_terminal() as terminal:
             self._terminal, inner = (terminal[0] if terminal else None), (terminal[1] if terminal else None)
-            stdin = inner if inner and os.isatty(0) else subprocess.DEVNULL
+            if stdin is None:
+                stdin = inner if inner and os.isatty(0) else subprocess.DEVNULL
             stdout = inner if inner and log is None and os.isatty(1) else subprocess.PIPE
             self._process = subprocess.Popen(
                 words,
