@@ -1,7 +1,7 @@
 """Grapevine: peer-to-peer data-parallel training for PyTorch on unlike and unreliable machines.
 
 `grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
-shard of a batch that the loop makes itself (grapevine/script/cluster.py).
+shard of a batch that the loop makes itself, and `grapevine.clock` a time that is the same on all peers (grapevine/script/cluster.py).
 """
 
 from __future__ import annotations
@@ -14,24 +14,25 @@ from grapevine.system.version import __version__
 
 former_names.install("grapevine")
 
-__all__ = ["__version__", "join", "part"]
+__all__ = ["__version__", "clock", "join", "part"]
 
 if TYPE_CHECKING:
+    from grapevine.script.cluster import clock as clock
     from grapevine.script.cluster import part as part
     from grapevine.script.own_loop import join as join
 
 
 def __getattr__(name: str) -> Any:
-    """Import `join` and `part` at their first use, because these imports load torch."""
+    """Import the public functions at their first use, because these imports load torch."""
     try:
         if name == "join":
             from grapevine.script.own_loop import join
 
             return join
-        if name == "part":
-            from grapevine.script.cluster import part
+        if name in ("part", "clock"):
+            from grapevine.script import cluster
 
-            return part
+            return getattr(cluster, name)
     except UntestedTorch as untested:
         from grapevine.system.own_process import print_notice
 

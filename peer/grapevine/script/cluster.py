@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -20,7 +21,7 @@ from grapevine.channel.reached import Reached
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.messages import START, Fact
+from grapevine.protocols.shared_calls.messages import START, Fact, Position
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
 from grapevine.script.file_access.journal import FileJournal
@@ -35,6 +36,7 @@ from grapevine.script.progress import ProgressReporter
 from grapevine.script.randomness.site_random import private_randomness
 from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
 from grapevine.script.shared_batches.shared_loop import SplitLoop
+from grapevine.script.shared_calls.clock import CommonClock
 from grapevine.script.shared_calls.exchanges import Exchanges, Needless
 from grapevine.script.shared_calls.hooks import Hooks
 from grapevine.script.shared_calls.loading.feed import Loaders
@@ -60,6 +62,8 @@ RANDOM: Final = 1 << 32
 RUN_ID: Final = 1 << 33
 #: The daemon's messages about other machines are read after each pause.
 NEWS_SECONDS: Final = 0.2
+#: How long a peer that has joined waits at most for the first status of another one.
+STATUS_SECONDS: Final = 2.0
 
 _active: Cluster | None = None
 
@@ -72,6 +76,14 @@ def part(batch: T) -> T:
     if _active is not None:
         _active.split_loader()
     return batches.take_part(batch)
+
+
+def clock() -> float:
+    """Return the seconds since the epoch, like `time.time()`. All peers get the same value at the same point of the script.
+
+    Use it for decisions by elapsed time, such as a learning rate. Outside a cluster, with `--split loader` and with gossip, it returns the
+    time of this host."""
+    return time.time() if _active is None else _active.clock.read(sys._getframe(1))
 
 
 class Cluster:
@@ -102,6 +114,8 @@ class Cluster:
         group = Group(folder, number, request.num_loops, trusts_network=request.trusts_network)
         network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusts_network else None
         self._hooks = Hooks(self._connect, group, network)
+        self.clock = CommonClock(self._hooks, self._agree_on_time)
+        self._has_met = False  # whether the first reading of the clock has waited for the other peers
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | GossipLoop | None = None
         self._files = StaleWeightGuard(
@@ -156,6 +170,7 @@ class Cluster:
         self._sharing.enter_context(seeded_numpy())
         self._sharing.enter_context(common_entropy(seed))
         self._sharing.enter_context(self._hooks.active())
+        self._sharing.enter_context(self.clock.active())
         host = None if request.reloads_data else HostBatches.open(self._folder, self._number, request.num_loops)
         self._sharing.enter_context(Loaders(self._hooks.current_skipping, host).active())
         self._rewind_files(seed)
@@ -246,10 +261,22 @@ class Cluster:
         exchanges = self._connect()
         if os.getpid() != self._pid or not exchanges.is_outside():
             return value
-        answers = exchanges.ask(
-            "", exchanges.position if self.has_trained and self._split is None else (), Fact(key, False, value)
-        )
+        position: Position = ()
+        if self.has_trained and self._split is None:
+            position = max(exchanges.position, exchanges.link.position)  # it must not go back before an all-reduce
+        answers = exchanges.ask("", position, Fact(key, False, value))
         return next((each.data for each in answers if isinstance(each, Fact)), value)
+
+    def _agree_on_time(self, key: int, value: bytes) -> bytes:
+        """Like `_agree`. A peer that has just joined first waits for the status of another one, or else it would decide alone."""
+        exchanges, deadline = self._connect(), time.monotonic() + STATUS_SECONDS
+        while not (self._has_met or self.has_trained) and self.num_others and time.monotonic() < deadline:
+            exchanges.ask("", ())
+            if exchanges.link.view.num_machines > 1:
+                break
+            time.sleep(STATUS_SECONDS / 200)
+        self._has_met = True
+        return self._agree(key, value)
 
     def _begin(self) -> None:
         self._before_first_step()

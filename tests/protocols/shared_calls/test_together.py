@@ -99,7 +99,8 @@ def test_other_data_are_named_although_the_machine_has_drifted_before() -> None:
     simulation.at(0.01, lambda: drift(simulation.running[0].script, [8], 1))
     simulation.at(2.0, lambda: setattr(simulation.running[0].script, "data_offset", 5))
     simulation.run(200)
-    assert any("machine 0 has different data" in line and "on the CPU" in line for line in simulation.notices)
+    line = next(line for line in simulation.notices if "machine 0 has different data" in line)
+    assert ["grapevine.clock()" in line, "GPU" in line, "seed" in line] == [True, False, False]
     for process in simulation.processes[1:]:
         check(simulation, process)
 

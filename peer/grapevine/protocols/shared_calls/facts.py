@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final
 
@@ -10,6 +11,9 @@ from grapevine.protocols.shared_calls.messages import Fact
 #: The memory for facts, and what each needs besides its data.
 MAX_BYTES: Final = 1 << 24
 FACT_BYTES: Final = 100
+#: Facts with this key or a larger one are short-lived, because the log gets their values too. Only the newest ones are kept.
+TRANSIENT: Final = 1 << 48
+NUM_TRANSIENT: Final = 256
 
 
 class Facts:
@@ -17,16 +21,22 @@ class Facts:
 
     def __init__(self) -> None:
         self._values: dict[int, bytes] = {}
+        self._transient = OrderedDict[int, bytes]()
         self._num_bytes = 0
 
     def __iter__(self) -> Iterator[Fact]:
-        return (Fact(key, True, data) for key, data in self._values.items())
+        return (Fact(key, True, data) for key, data in (self._values | self._transient).items())
 
     def __contains__(self, key: int) -> bool:
-        return key in self._values
+        return key in self._values or key in self._transient
 
     def decide(self, fact: Fact) -> Fact:
         """Return the first value for the key of a fact."""
+        if fact.key >= TRANSIENT:
+            data = self._transient.setdefault(fact.key, fact.data[:FACT_BYTES])
+            if len(self._transient) > NUM_TRANSIENT:
+                self._transient.popitem(last=False)
+            return Fact(fact.key, True, data)
         if fact.key not in self._values and self._num_bytes + FACT_BYTES + len(fact.data) <= MAX_BYTES:
             self._values[fact.key] = fact.data
             self._num_bytes += FACT_BYTES + len(fact.data)

@@ -35,6 +35,7 @@ class Drift:
     def __init__(self) -> None:
         self.source: int | None = None
         self.was_healed = self.is_copying = self.has_whole_call = False
+        self.has_accelerator = False
         self._summed = set[int]()  # the ids of the parameters with an all-reduce since their last step
         self._is_coarse = False  # whether whole calls may use 16 bits or TF32
         self._own_steps = 0  # for so many further steps, the own computations of this machine can show
@@ -64,6 +65,7 @@ class Drift:
             id(each) not in self._summed and each.grad is not None for each in parameters
         )
         self._summed.difference_update(map(id, parameters))
+        self.has_accelerator |= any(not each.is_cpu for each in parameters[-1:])
         self._is_coarse |= any(not each.is_cpu or each.itemsize < 4 for each in parameters[-1:])
         self._period, self._calm_steps, self.has_whole_call = num_optimizers, self._calm_steps + 1, False
         self._own_steps = num_optimizers if is_own else max(self._own_steps - 1, 0)

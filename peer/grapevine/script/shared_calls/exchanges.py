@@ -59,6 +59,7 @@ MARK_SECONDS: Final = 1.0
 RATIO: Final = " ratio "
 
 UNLIKE_GPUS: Final = "Unlike GPUs draw different random numbers from one seed; in that case draw them on the CPU"
+OWN_CLOCK: Final = "If the script decides by elapsed time, read the time with grapevine.clock()"
 OWN_CHECKPOINT: Final = (
     "If the script has resumed from its own checkpoint, give this peer the files with which the run began, "
     "or restart all peers from the same checkpoint"
@@ -69,12 +70,9 @@ DIFFERENT: Final = {
         "different weights; it may have been cut off, or have other labels or options, a faulty device, or a checkpoint of its own"
     ),
     "start": f"different weights at the start; it may have another seed, or a checkpoint that the others lack. {UNLIKE_GPUS}",
-    "inputs": (
-        "different data in a call of the model; use the same script, options, data and seed on all machines, or --split loader. "
-        f"{UNLIKE_GPUS}"
-    ),
-    "results": f"different inputs in a call of the model, from its data or from the results of an earlier call. {UNLIKE_GPUS}",
-    "labels": f"a different loss or other labels; use the same script, options and data on all machines. {UNLIKE_GPUS}",
+    "inputs": "different data in a call of the model; use the same script, options and data on all machines, or --split loader",
+    "results": "different inputs in a call of the model, from its data or from the results of an earlier call",
+    "labels": "a different loss or other labels; use the same script, options and data on all machines",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
 OTHER_TRAINING: Final = (
@@ -518,18 +516,26 @@ class Exchanges:
             cause = "start" if cause == "weights" else cause
         elif cause == "inputs" and entry.name == name and self.drift.has_whole_call:
             cause = "results"
+        difference = self._describe(cause, is_first=is_first)
         self._strikes = [at for at in self._strikes if at + HEALED_CALLS > self.position[0]] + [self.position[0]]
         if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
             if not is_first:
-                self.gain.set_problem(f"has {DIFFERENT[cause]}", differs=True)
-                self._complain(
-                    f"has {DIFFERENT[cause]}. It contributes nothing until it has copied the state of the others"
-                )
+                self.gain.set_problem(f"has {difference}", differs=True)
+                self._complain(f"has {difference}. It contributes nothing until it has copied the state of the others")
             self.fall_behind()
             return entry.name == name
         advice = f". {OWN_CHECKPOINT}" if is_first else ""
-        self.leave(f"has {DIFFERENT[cause]}{advice}", is_right=not has_copied, differs=True)
+        self.leave(f"has {difference}{advice}", is_right=not has_copied, differs=True)
         return False
+
+    def _describe(self, cause: str, *, is_first: bool) -> str:
+        """Return what differs on this peer, with the explanations that are still possible."""
+        sentences, is_data = [DIFFERENT[cause]], cause in ("inputs", "results", "labels")
+        if not is_first and (is_data or cause == "settings"):
+            sentences.append(OWN_CLOCK)
+        if is_data and (is_first or self.drift.has_accelerator):
+            sentences.append(UNLIKE_GPUS)
+        return ". ".join(sentences)
 
     def fall_behind(self) -> None:
         """Fast-forward from now on, until the state of another machine is loaded."""

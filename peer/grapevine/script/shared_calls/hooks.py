@@ -121,7 +121,7 @@ class Hooks:
             patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
             patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
-            patches.enter_context(seen_reads(self._reads))
+            patches.enter_context(seen_reads(self.current_reads))
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
@@ -145,14 +145,21 @@ class Hooks:
             exchanges.thread = threading.get_ident()
         return exchanges.link.is_open and exchanges.is_outside()
 
-    def _reads(self) -> Reads | None:
+    def runs_script(self) -> bool:
+        """Return whether the thread that trains runs the script's own code now, outside of any forward pass."""
+        if self._parts is None:
+            return self.is_active and threading.current_thread() is threading.main_thread()
+        exchanges = self._parts[0]
+        return self.is_active and exchanges.link.is_idle and exchanges.is_outside() and not exchanges.is_nested
+
+    def current_reads(self) -> Reads | None:
         if self._parts is None or not (self.has_trained and self._is_outside()) or self._parts[0].is_nested:
             return None
         return self._parts[2].reads
 
     def current_skipping(self) -> Skipping | None:
         """Batches are logged wherever reads are."""
-        return None if self._reads() is None else self.skipping
+        return None if self.current_reads() is None else self.skipping
 
     # calls
 

@@ -54,7 +54,13 @@ class Link:
         self._replied_at = 0.0
         self._shown = ""
         self._number = 0  # of the last request
+        self.position: Position = ()  # of the last request
         self._is_broken = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the script can send a request now. A signal handler can run in the middle of another one."""
+        return self.is_open and self.view.number == self._number and not (self.has_stream or self._is_broken)
 
     def is_due(self, *, will_exchange: bool) -> bool:
         """Return whether the script should report to its daemon. An exchange does that too."""
@@ -70,6 +76,7 @@ class Link:
         """The first half of `ask`."""
         if self.is_open and not self._is_broken:
             data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
+            self.position = ask.position
             file, self._new_file, cached = self._new_file, "", self.view.frontier
             with suppress(OSError):
                 self._send(

@@ -84,6 +84,28 @@ class Reads:
             self._room -= len(text) + 4
         return value
 
+    def see_clock(self, key: str, agree: Callable[[], float]) -> float:
+        """Return the logged reading of the clock at a line, or else the result of `agree`.
+
+        A peer that is behind needs the log even with the right weights, because the others keep only their newest facts."""
+        if (seconds := self._logged_seconds(key)) is None:
+            agreed = agree()  # its reply can bring the entry
+            seconds = self._logged_seconds(key) or agreed
+        self._add(key, text := _encode(seconds))
+        if not self._is_replaying():
+            self._values.setdefault(key, []).append(text)
+        return seconds
+
+    def _logged_seconds(self, key: str) -> float | None:
+        exchanges = self._exchanges
+        if self._is_replaying():
+            _, values = self._logged = self._logged or _unpack(exchanges.lookup_reads())
+        else:
+            _, values = _unpack(exchanges.link.entry(exchanges.reads_position))
+        with suppress(LookupError, ValueError):
+            return float(values[key][self._lines.get(key, _UNREAD).num_reads])
+        return None
+
     def _add(self, key: str, text: str) -> Line:
         num_reads, checksum = self._lines.get(key, (0, 0))
         self._lines[key] = line = Line(num_reads + 1, crc32(f"{text} ".encode(), checksum))

@@ -1,0 +1,125 @@
+"""Gives all peers the same clock readings, so that a script which decides by elapsed time takes the same path on each of them.
+
+A reading is a `Fact`: the first value that reaches the leader counts, and nobody waits for the other peers. During the training it is also
+logged like a value of a tensor (recovery/reads.py), for peers that replay the log. Readings that decide nothing stay local
+(clock_sites.py)."""
+
+from __future__ import annotations
+
+import math
+import struct
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, update_wrapper
+from hashlib import blake2b
+from pkgutil import resolve_name
+from types import FrameType
+from typing import Final
+
+import torch
+
+from grapevine.protocols.shared_calls.facts import TRANSIENT
+from grapevine.protocols.shared_calls.messages import Position
+from grapevine.script.patching import patched
+from grapevine.script.shared_calls.clock_sites import decides
+from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.tensors.packing import FEW
+from grapevine.script.state.read_keys import read_key
+
+CLOCKS: Final = ("time", "monotonic", "perf_counter")
+#: The keys of the readings before the training begin here. These facts are kept for the whole run.
+BEFORE_TRAINING: Final = 1 << 44
+#: The results of `decides` are cached for this many lines.
+MAX_LINES: Final = 4096
+#: All readings are multiples of this fraction of a second. So the difference of two readings is exactly the same on all peers.
+TICK: Final = 2.0**-20
+_SECONDS: Final = struct.Struct("<d")
+_monotonic: Final = time.monotonic
+
+
+class CommonClock:
+    """Seconds since the epoch. It begins with the clock of one peer, and leaves out the time between a checkpoint and its resumption.
+
+    Args:
+        agree: Returns the first value that any peer has proposed for a key.
+    """
+
+    def __init__(self, hooks: Hooks, agree: Callable[[int, bytes], bytes]) -> None:
+        self._hooks, self._agree = hooks, agree
+        self.local_offset = time.time() - _monotonic()  # from the monotonic clock to this host's wall clock
+        self._offset: float | None = None  # from the monotonic clock to the common one
+        self._last = -math.inf
+        self._position: Position = ()
+        self._counts = Counter[str]()  # the readings of each line at this position
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Replace the clocks of the module `time` inside a `with` block."""
+        with ExitStack() as patches:
+            for name in CLOCKS:
+                patches.enter_context(patched(time, name, lambda local: _Replacement(local, self)))
+            yield
+
+    def read(self, caller: FrameType) -> float:
+        """Return the common time for a line of the script.
+
+        In other threads, in a forward pass and while data are loaded, the peers run different code. There it returns an estimate."""
+        hooks = self._hooks
+        if not hooks.runs_script() or (key := read_key("clock", caller)) is None:
+            return self._own_time()
+        reads = hooks.current_reads()
+        position = () if reads is None else hooks.parts[0].position[:2]
+        if position != self._position:
+            self._position, self._counts = position, Counter()
+        self._counts[key] += 1
+        if self._counts[key] > FEW:  # a loop that waits, or one over many samples
+            return self._own_time()
+        if reads is None:
+            seconds = self._propose(BEFORE_TRAINING, key)
+        else:
+            seconds = reads.see_clock(key, partial(self._propose, TRANSIENT, key))
+        # A reading is older than its arrival, so the largest offset is the most accurate one.
+        self._offset = max(seconds - _monotonic(), -math.inf if self._offset is None else self._offset)
+        self._last = seconds
+        return seconds
+
+    def _own_time(self) -> float:
+        offset = self.local_offset if self._offset is None else self._offset
+        return max(_rounded(_monotonic() + offset), self._last + TICK)
+
+    def _propose(self, first_key: int, key: str) -> float:
+        digest = blake2b(repr((self._position, key, self._counts[key])).encode(), digest_size=5).digest()
+        own = _SECONDS.pack(self._own_time())
+        agreed = self._agree(first_key + int.from_bytes(digest), own)
+        seconds: float = _SECONDS.unpack(agreed if len(agreed) == len(own) else own)[0]
+        return seconds if math.isfinite(seconds) else self._own_time()
+
+
+class _Replacement:
+    """Stands for a function of the module `time`. Like a built-in function, it can be pickled and does not become a method."""
+
+    def __init__(self, local: Callable[[], float], clock: CommonClock) -> None:
+        update_wrapper(self, local)
+        self._local, self._clock, self._name = local, clock, local.__name__
+        self._origin = _rounded(clock.local_offset + _monotonic() - local())
+        self._decides: dict[tuple[str, int], bool] = {}
+
+    def __call__(self) -> float:
+        if torch.compiler.is_compiling() or (caller := sys._getframe().f_back) is None:
+            return self._local()
+        line = caller.f_code.co_filename, caller.f_lineno
+        if (is_common := self._decides.get(line)) is None:
+            if len(self._decides) >= MAX_LINES:
+                self._decides.clear()
+            is_common = self._decides[line] = decides(caller)
+        return self._clock.read(caller) - self._origin if is_common else self._local()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return resolve_name, (f"time.{self._name}",)
+
+
+def _rounded(seconds: float) -> float:
+    return round(seconds / TICK) * TICK

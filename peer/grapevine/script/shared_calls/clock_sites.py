@@ -1,0 +1,118 @@
+"""Finds the lines at which a script reads the clock to decide something, such as when to validate or which learning rate to use.
+
+It follows names backwards from each comparison and learning rate, through assignments, results and arguments of functions. It ignores
+scopes and the order of statements. A needless line costs one message for each reading. A missed line keeps the clock of its own peer."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import lru_cache
+from types import FrameType
+from typing import Final
+
+from grapevine.script.state.read_keys import is_user_file, module_of
+
+#: These modules implement `max_time` and a `val_check_interval` that is a duration.
+LIGHTNING: Final = re.compile(
+    r"(lightning\.pytorch|pytorch_lightning)\.(callbacks\.timer|loops\.(fit|training_epoch|evaluation)_loop)"
+)
+#: Names and keys for the options of an optimizer, and for learning-rate schedulers.
+SETTING: Final = re.compile(r"(^|_)(lr|learning_rate|momentum|weight_decay)($|_)|LR$")
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+def decides(caller: FrameType) -> bool:
+    """Return whether the clock reading at the present line of this frame may change the training."""
+    path = caller.f_code.co_filename
+    if not is_user_file(path):
+        return LIGHTNING.fullmatch(module_of(caller)) is not None
+    paths, frame = {path}, caller.f_back
+    while frame is not None:
+        paths.add(frame.f_code.co_filename)
+        frame = frame.f_back
+    return (path, caller.f_lineno) in _deciding_calls(frozenset(filter(is_user_file, paths)))
+
+
+@lru_cache(maxsize=64)
+def _deciding_calls(paths: frozenset[str]) -> set[tuple[str, int]]:
+    """Return the file and line of each call without arguments whose result can reach a decision."""
+    nodes = [(path, node) for path in paths for node in _nodes(path)]
+    values = _values_by_name(nodes)
+    pending = [(path, node) for path, node in nodes if _is_decision(node)]
+    pending += [each for name in [*filter(SETTING.search, values)] for each in values.pop(name)]
+    lines = set[tuple[str, int]]()
+    while pending:
+        path, expression = pending.pop()
+        for node in ast.walk(expression):
+            if isinstance(node, ast.Call) and not (node.args or node.keywords):
+                lines.update((path, line) for line in range(node.lineno, (node.end_lineno or node.lineno) + 1))
+            pending += values.pop(_name(node), ())
+    return lines
+
+
+def _nodes(path: str) -> list[ast.AST]:
+    try:
+        return [*ast.walk(ast.parse("".join(linecache.getlines(path))))]
+    except (SyntaxError, ValueError, RecursionError):
+        return []
+
+
+def _is_decision(node: ast.AST) -> bool:
+    if isinstance(node, ast.Compare):
+        return any(isinstance(operator, ast.Lt | ast.LtE | ast.Gt | ast.GtE) for operator in node.ops)
+    return isinstance(node, ast.Call) and SETTING.search(_name(node.func)) is not None
+
+
+def _values_by_name(nodes: list[tuple[str, ast.AST]]) -> dict[str, list[tuple[str, ast.AST]]]:
+    """Return the expressions that each variable, attribute, key or function can stand for, each with its file."""
+    functions = {node.name: node for _, node in nodes if isinstance(node, _FUNCTIONS)}
+    for _, node in nodes:
+        if isinstance(node, ast.ClassDef):
+            for each in node.body:
+                if isinstance(each, ast.FunctionDef) and each.name == "__init__":
+                    functions[node.name] = each
+    values = defaultdict[str, list[tuple[str, ast.AST]]](list)
+    for path, node in nodes:
+        for name, value in _bindings(node, functions):
+            if name:
+                values[name].append((path, value))
+    return values
+
+
+def _bindings(
+    node: ast.AST, functions: dict[str, ast.FunctionDef | ast.AsyncFunctionDef]
+) -> Iterator[tuple[str, ast.AST]]:
+    if isinstance(node, ast.Assign):
+        for target in node.targets:
+            yield from _assigned(target, node.value)
+    elif isinstance(node, ast.AugAssign | ast.AnnAssign | ast.NamedExpr) and node.value is not None:
+        yield from _assigned(node.target, node.value)
+    elif isinstance(node, _FUNCTIONS):
+        yield from ((node.name, each) for each in ast.walk(node) if isinstance(each, ast.Return))
+    elif isinstance(node, ast.Call) and (function := functions.get(_name(node.func))) is not None:
+        names = [each.arg for each in function.args.args if each.arg not in ("self", "cls")]
+        yield from zip(names, node.args, strict=False)
+        yield from ((each.arg or "", each.value) for each in node.keywords)
+
+
+def _assigned(target: ast.expr, value: ast.expr) -> Iterator[tuple[str, ast.AST]]:
+    if not isinstance(target, ast.Tuple | ast.List):
+        yield _name(target) or _name(getattr(target, "value", target)), value
+    elif isinstance(value, ast.Tuple | ast.List) and len(value.elts) == len(target.elts):
+        for pair in zip(target.elts, value.elts, strict=True):
+            yield from _assigned(*pair)
+    else:
+        for each in target.elts:
+            yield from _assigned(each, value)
+
+
+def _name(node: ast.AST) -> str:
+    """Return the name of a variable, an attribute or a constant key. Return "" for other nodes."""
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(value=str(name))):
+            return name
+    return ""
