@@ -1,0 +1,183 @@
+"""All peers get the same clock readings where these decide something."""
+
+from __future__ import annotations
+
+import pickle
+import re
+import runpy
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import grapevine
+from grapevine.protocols.shared_calls.facts import NUM_TRANSIENT, TRANSIENT, Facts
+from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
+from grapevine.script.shared_calls import clock
+from grapevine.script.shared_calls.clock import CommonClock
+from grapevine.script.shared_calls.clock_sites import decides
+from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.reduction.group import Group
+from tests.script.machines import Start
+from tests.script.shared_calls.test_fast_forward import Logging
+
+#: Each reading says whether it decides.
+SITES = """
+from helper import Budget
+
+def rate(progress):
+    return 1 - progress
+
+start = now(); expect(True)
+end = now(); expect(False)
+last, steps = now(), 0; expect(True)
+print(now() - end, steps < 5); expect(False)
+if now() - last > 3: pass
+expect(True)
+before = now(); expect(True)
+spent = 0
+spent += now() - before; expect(True)
+group = {}
+group["lr"] = rate(spent / 60)
+StepLR = lambda function: function()
+StepLR(lambda: now() - start); expect(True)
+budget = Budget(now); expect(True)
+budget.left() > 0; expect(True)
+budget.stamp(); expect(False)
+"""
+HELPER = """
+class Budget:
+    def __init__(self, now):
+        self.now = now
+        self.deadline = now() + 60
+
+    def left(self):
+        return self.deadline - self.now()
+
+    def stamp(self):
+        return self.now()
+"""
+
+
+def test_only_readings_that_reach_a_decision_are_common(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "train.py").write_text(SITES)
+    (tmp_path / "helper.py").write_text(HELPER)
+    monkeypatch.syspath_prepend(tmp_path)
+    found = list[bool]()
+
+    def now() -> float:
+        found.append(decides(sys._getframe(1)))
+        return 0.0
+
+    def expect(is_common: bool) -> None:
+        assert found.pop() is is_common, sys._getframe(1).f_lineno
+
+    try:
+        runpy.run_path(str(tmp_path / "train.py"), {"now": now, "expect": expect})
+    finally:
+        del sys.modules["helper"]
+
+
+def readings(log: dict[Position, Entry], facts: Facts, *, is_exact: bool = True) -> list[float]:
+    """Return the elapsed times of a peer before each of three steps, and after the fast-forward has ended."""
+    exchanges, model, elapsed = Logging(log), nn.Linear(2, 2), list[float]()
+    exchanges.is_exact = is_exact
+    exchanges.link.view = exchanges.link.view._replace(head=(100,))
+    hooks = Hooks(lambda: exchanges, Group())
+    with hooks.active(), CommonClock(hooks, lambda key, data: facts.decide(Fact(key, False, data)).data).active():
+        start = time.perf_counter()
+        for step in range(4):
+            exchanges.is_exact |= step == 3
+            if (seconds := time.perf_counter() - start) > 0:
+                elapsed.append(seconds)
+            with torch.set_grad_enabled(step < 3):
+                model(torch.ones(4, 2))
+    exchanges.link.close()
+    return elapsed
+
+
+def test_a_peer_gets_the_readings_of_the_first_one() -> None:
+    facts = Facts()
+    first = readings({}, facts)
+    assert len(set(first)) == 4
+    assert readings({}, facts) == first
+
+
+def test_a_resumed_run_continues_the_logged_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    log, facts, saved = dict[Position, Entry](), Facts(), Facts()
+    first = readings(log, facts)
+    for fact in facts:
+        if fact.key < TRANSIENT:
+            saved.decide(fact)
+    wall, day = time.time, 86400
+    monkeypatch.setattr(time, "time", lambda: wall() + day)
+    monkeypatch.setattr(clock, "_monotonic", lambda real=time.monotonic: real() + day)
+    resumed = readings(log, saved, is_exact=False)
+    assert resumed[:3] == first[:3]
+    assert first[2] < resumed[3] < day / 2
+    assert resumed[3] != first[3]
+
+
+def test_a_loop_that_waits_sends_few_messages() -> None:
+    keys, exchanges = list[int](), Logging({})
+    hooks = Hooks(lambda: exchanges, Group())
+
+    def agree(key: int, data: bytes) -> bytes:
+        keys.append(key)
+        return data
+
+    with hooks.active(), CommonClock(hooks, agree).active():
+        assert all(time.time() > 0 for _ in range(100))
+        holder: Any = type("Holder", (), {"now": pickle.loads(pickle.dumps(time.time))})
+        assert holder().now()
+    exchanges.link.close()
+    assert len(set(keys)) == len(keys) == 16
+
+
+def test_readings_do_not_fill_the_memory_for_facts() -> None:
+    facts = Facts()
+    for key in (1, *range(TRANSIENT, TRANSIENT + 2 * NUM_TRANSIENT)):
+        facts.decide(Fact(key, False, b"value"))
+    assert [1 in facts, TRANSIENT in facts, len([*facts])] == [True, False, 1 + NUM_TRANSIENT]
+
+
+def test_the_public_clock_works_without_a_cluster() -> None:
+    assert time.time() <= grapevine.clock() <= time.time()
+
+
+SCRIPT = """
+import sys, time, torch, grapevine
+from torch import nn
+
+class Net(nn.Linear):
+    def forward(self, x):
+        time.sleep(0.004 * len(x))
+        return super().forward(x)
+
+torch.manual_seed(0)
+model = Net(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+start = time.monotonic()
+time.sleep(0.2 * int(sys.argv[1]))
+for step in range(10):
+    optimizer.zero_grad()
+    model(torch.randn(16, 4)).square().mean().backward()
+    optimizer.param_groups[0]["lr"] = 0.1 / (1 + time.monotonic() - start)
+    optimizer.step()
+    print("step", step, optimizer.param_groups[0]["lr"], grapevine.clock(), flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_learning_rate_by_elapsed_time_is_the_same_on_all_peers(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    machine("run", "--local", "2", "--log-dir", "logs", "train.py", "{peer}").finish()
+    outputs = [(tmp_path / f"logs/peer-{number}.log").read_text() for number in range(2)]
+    first, second = (re.findall(r"^step .*", output, re.MULTILINE) for output in outputs)
+    assert len(first) == 10
+    assert second == first[: max(len(second), 2)]  # the second process ends early if sharding does not pay
+    assert "left the cluster" not in outputs[0]

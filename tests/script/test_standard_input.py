@@ -1,0 +1,114 @@
+"""All workers of `--local` get the same standard input."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from grapevine.channel.variables import INPUT_ENDED
+from grapevine.launch.local.inputs import open_inputs
+from grapevine.script import standard_input
+from grapevine.script.standard_input import BLOCK_BYTES, Recorder, Replayer, common_input
+from tests.script.machines import Start
+
+
+@contextmanager
+def redirected(descriptor: int, number: int = 0) -> Iterator[None]:
+    """Move a descriptor to a standard stream inside a `with` block."""
+    old = os.dup(number)
+    os.dup2(descriptor, number)
+    os.close(descriptor)
+    try:
+        yield
+    finally:
+        os.dup2(old, number)
+        os.close(old)
+
+
+def pipe_with(data: bytes) -> int:
+    reader, writer = os.pipe()
+    os.write(writer, data)
+    os.close(writer)
+    return reader
+
+
+@pytest.fixture(autouse=True)
+def _real_stdin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with open(0, closefd=False) as stream:
+        monkeypatch.setattr(sys, "stdin", stream)
+        yield
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("[input(), sys.stdin.readline(), *sys.stdin, sys.stdin.read()]", ["y", "2\n", "end", ""]),
+        ("sys.stdin.buffer.read()", b"y\n2\nend"),
+        ("Path('/dev/stdin').read_text()", "y\n2\nend"),
+        ("open(0, 'rb', 0).read(3)", b"y\n2"),
+    ],
+)
+def test_a_pipe_reaches_each_worker(code: str, expected: object, tmp_path: Path) -> None:
+    with redirected(pipe_with(b"y\n2\nend")):
+        for is_first in (True, False, False):
+            with common_input(str(tmp_path / "input"), str(tmp_path), is_first=is_first):
+                assert eval(code) == expected
+
+
+def test_a_terminal_reaches_each_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It can go on after Ctrl-D."""
+    keyboard, terminal = os.openpty()
+    os.write(keyboard, b"some text\n\x04yes\n")
+    with redirected(os.dup(terminal)), redirected(terminal, 1), open(1, "w", closefd=False) as stdout:
+        monkeypatch.setattr(sys, "stdout", stdout)
+        for is_first in (True, False):
+            with common_input(str(tmp_path / "input"), str(tmp_path), is_first=is_first):
+                assert sys.stdin.read() == "some text\n"
+                assert input("Replace? ") == "yes"
+        monkeypatch.undo()
+    os.close(keyboard)
+
+
+def test_each_worker_has_its_own_position_in_a_file(tmp_path: Path) -> None:
+    (tmp_path / "answers").write_text("skipped\nyes\n")
+    with redirected(os.open(tmp_path / "answers", os.O_RDONLY)), ExitStack() as stack:
+        os.read(0, 8)
+        inputs = open_inputs(3, stack, is_shown=True)
+        assert [each is not None and os.read(each, 100) for each in inputs.descriptors] == [b"yes\n"] * 3
+    assert not inputs.is_recorded
+
+
+def test_only_the_newest_input_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(standard_input, "MAX_BYTES", 2 * BLOCK_BYTES)
+    recorder, ended = Recorder(str(tmp_path)), tmp_path / INPUT_ENDED
+    prompt, late = (Replayer(str(tmp_path), str(ended)) for _ in range(2))
+    with redirected(pipe_with(b"abcdef")):
+        assert all(recorder.read(1) == prompt.read(1) for _ in range(6))
+    assert sorted(os.listdir(tmp_path)) == ["4", "5", "oldest"]
+    with pytest.raises(OSError, match="too far behind"):
+        late.read(1)
+    ended.touch()
+    assert prompt.read(1) == b""
+
+
+COMMAND = """
+import os, runpy, sys
+reader, writer = os.pipe()
+os.write(writer, b"first\\nsecond\\n")
+os.dup2(reader, 0)
+runpy.run_module("grapevine", run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+def test_the_command_passes_its_input_on(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "command.py").write_text(COMMAND)
+    (tmp_path / "ask.py").write_text("print('got', input(), input())")
+    machine("command.py", "run", "--local", "2", "--log-dir", "logs", "ask.py").finish()
+    for number in range(2):
+        assert "got first second" in (tmp_path / f"logs/peer-{number}.log").read_text()
