@@ -21,6 +21,7 @@ from grapevine.script.shared_calls import clock
 from grapevine.script.shared_calls.clock import CommonClock
 from grapevine.script.shared_calls.clock_sites import decides
 from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.link import Link
 from grapevine.script.shared_calls.reduction.group import Group
 from tests.script.machines import Start
 from tests.script.shared_calls.test_fast_forward import Logging
@@ -82,11 +83,11 @@ def test_only_readings_that_reach_a_decision_are_common(tmp_path: Path, monkeypa
         del sys.modules["helper"]
 
 
-def readings(log: dict[Position, Entry], facts: Facts, *, is_exact: bool = True) -> list[float]:
+def readings(log: dict[Position, Entry], facts: Facts, *, is_exact: bool = True, is_alone: bool = False) -> list[float]:
     """Return the elapsed times of a peer before each of three steps, and after the fast-forward has ended."""
     exchanges, model, elapsed = Logging(log), nn.Linear(2, 2), list[float]()
     exchanges.is_exact = is_exact
-    exchanges.link.view = exchanges.link.view._replace(head=(100,))
+    exchanges.link.view = exchanges.link.view._replace(head=(100,), is_alone=is_alone)
     hooks = Hooks(lambda: exchanges, Group())
     with hooks.active(), CommonClock(hooks, lambda key, data: facts.decide(Fact(key, False, data)).data).active():
         start = time.perf_counter()
@@ -136,6 +137,14 @@ def test_a_loop_that_waits_sends_few_messages() -> None:
         assert holder().now()
     exchanges.link.close()
     assert len(set(keys)) == len(keys) == 16
+
+
+def test_a_peer_whose_partners_are_idle_only_logs_its_readings(monkeypatch: pytest.MonkeyPatch) -> None:
+    log, facts = dict[Position, Entry](), Facts()
+    monkeypatch.setattr(Link, "is_due", lambda *_, **__: False)
+    first = readings(log, facts, is_alone=True)
+    assert all(fact.key < TRANSIENT for fact in facts)
+    assert readings(log, facts, is_exact=False)[:3] == first[:3]
 
 
 def test_readings_do_not_fill_the_memory_for_facts() -> None:

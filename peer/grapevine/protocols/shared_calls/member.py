@@ -549,6 +549,7 @@ class Member:
             number=request.ask.number,
             stop=stop,
             has_rested=request.has_rested,
+            is_alone=all(each.is_resting and each.position[:1] < request.ask.position[:1] for each in others.values()),
             round_trip=self.peers.round_trip,
             data=join([*entries, *(encode(each) for each in messages if each is not None)]),
         )

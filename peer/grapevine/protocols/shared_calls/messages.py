@@ -403,6 +403,7 @@ class View(NamedTuple):
     stop: Literal["", "forgotten", "needless"] = ""
     busy: Amount | None = None
     has_rested: bool = False  # during this request
+    is_alone: bool = False  # whether all other peers, if any, are idle and behind this one
     round_trip: Amount = 0.0  # seconds to the farthest host and back
     has_original_donor: bool = False  # whether a peer that has never loaded a state can send its own
     group: GroupPlan | None = None  # as in `Route`, for the sum of `role`

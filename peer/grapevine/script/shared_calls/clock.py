@@ -27,7 +27,7 @@ from grapevine.script.patching import patched
 from grapevine.script.shared_calls.clock_sites import decides
 from grapevine.script.shared_calls.hooks import Hooks
 from grapevine.script.shared_calls.tensors.packing import FEW
-from grapevine.script.state.read_keys import read_key
+from grapevine.script.state.read_keys import is_user_file, read_key
 
 CLOCKS: Final = ("time", "monotonic", "perf_counter")
 #: The keys of the readings before the training begin here. These facts are kept for the whole run.
@@ -80,7 +80,10 @@ class CommonClock:
         if reads is None:
             seconds = self._propose(BEFORE_TRAINING, key)
         else:
-            seconds = reads.see_clock(key, partial(self._propose, TRANSIENT, key))
+            # With short steps, a message for each reading would cost much. Idle peers get the readings from the log.
+            link = hooks.parts[0].link
+            is_alone = link.view.is_alone and not link.is_due(will_exchange=False)
+            seconds = reads.see_clock(key, self._own_time if is_alone else partial(self._propose, TRANSIENT, key))
         # A reading is older than its arrival, so the largest offset is the most accurate one.
         self._offset = max(seconds - _monotonic(), -math.inf if self._offset is None else self._offset)
         self._last = seconds
@@ -106,15 +109,21 @@ class _Replacement:
         self._local, self._clock, self._name = local, clock, local.__name__
         self._origin = _rounded(clock.local_offset + _monotonic() - local())
         self._decides: dict[tuple[str, int], bool] = {}
+        self._libraries = set[str]()  # the files in which no reading decides
 
     def __call__(self) -> float:
         if torch.compiler.is_compiling() or (caller := sys._getframe().f_back) is None:
             return self._local()
-        line = caller.f_code.co_filename, caller.f_lineno
+        if (path := caller.f_code.co_filename) in self._libraries:
+            return self._local()
+        line = path, caller.f_lineno
         if (is_common := self._decides.get(line)) is None:
             if len(self._decides) >= MAX_LINES:
                 self._decides.clear()
+                self._libraries.clear()
             is_common = self._decides[line] = decides(caller)
+            if not (is_common or is_user_file(path)):
+                self._libraries.add(path)
         return self._clock.read(caller) - self._origin if is_common else self._local()
 
     def __reduce__(self) -> tuple[object, ...]:
