@@ -89,10 +89,10 @@ def observe(stalls: list[bool]) -> None:
 
 def keep_together(step: int) -> None:
     """Let the process with enough memory wait while the other one is three steps behind, but not for ever."""
-    deadline = time.monotonic() + 2 * (step > 2 and OPTIONS.get("sample") != "0")
+    deadline = time.monotonic_ns() + 2e9 * (step > 2 and OPTIONS.get("sample") != "0")
     if is_small:
         Path(f"step-{step}").touch()
-    while not Path(f"step-{step - 3}").exists() and time.monotonic() < deadline:
+    while not Path(f"step-{step - 3}").exists() and time.monotonic_ns() < deadline:
         time.sleep(0.01)
 
 

@@ -66,6 +66,12 @@ _errors: Final[list[str]] = []
 
 # time and order
 
+
+def _now() -> float:
+    """Return `time.monotonic()` of this process. Grapevine would give all peers the same readings of that function."""
+    return time.monotonic_ns() / 1e9
+
+
 #: How many operations of each stream are certain to come before a point of the program: a vector clock.
 Clock: TypeAlias = "dict[Stream, int]"
 
@@ -98,7 +104,7 @@ class Stream:
 
     def enqueue(self, seconds: float = 0.0, not_before: float = 0.0) -> _Operation:
         with _lock:
-            self.ends_at = max(self.ends_at, not_before, time.monotonic()) + seconds
+            self.ends_at = max(self.ends_at, not_before, _now()) + seconds
             self.clock[self] += 1
             return _Operation(self, self.clock[self])
 
@@ -136,13 +142,13 @@ class Event:
     def record(self, stream: Stream | None = None) -> None:
         stream = stream or current_stream()
         with _lock:
-            self.clock, self.time = dict(stream.clock), max(stream.ends_at, time.monotonic())
+            self.clock, self.time = dict(stream.clock), max(stream.ends_at, _now())
 
     def wait(self, stream: Stream | None = None) -> None:
         (stream or current_stream()).wait_event(self)
 
     def query(self) -> bool:
-        if is_complete := self.time <= time.monotonic():
+        if is_complete := self.time <= _now():
             _complete(self.clock)
         return is_complete
 
@@ -153,7 +159,7 @@ class Event:
         with _lock:
             counts["syncs"] += 1
             places[f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"] += 1
-        if (seconds := self.time - time.monotonic()) > 0:
+        if (seconds := self.time - _now()) > 0:
             time.sleep(seconds)
         _complete(self.clock)
 
@@ -161,7 +167,7 @@ class Event:
         """Return the milliseconds from this event to another one."""
         if not (self._has_timing and end._has_timing and self.clock and end.clock):
             raise ValueError("both events must be recorded, and created with enable_timing=True")
-        if max(self.time, end.time) > time.monotonic():
+        if max(self.time, end.time) > _now():
             raise RuntimeError("both events must be completed before their elapsed time is read")
         return 1e3 * (end.time - self.time)
 

@@ -123,6 +123,18 @@ def test_a_resumed_run_continues_the_logged_clock(monkeypatch: pytest.MonkeyPatc
     assert resumed[3] != first[3]
 
 
+def test_a_timeout_does_not_shrink_on_a_peer_that_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    facts, delay = Facts(), [0.0]
+    monkeypatch.setattr(clock, "_monotonic", lambda real=time.monotonic: real() + delay[0])
+    for is_behind in (False, True):
+        hooks = Hooks(lambda: Logging({}), Group())
+        with hooks.active(), CommonClock(hooks, lambda key, data: facts.decide(Fact(key, False, data)).data).active():
+            assert time.time() > 0
+            delay[0] += 5000 * is_behind
+            deadline = time.time() + 1000
+            assert not is_behind or time.time() < deadline
+
+
 def test_a_loop_that_waits_sends_few_messages() -> None:
     keys, exchanges = list[int](), Logging({})
     hooks = Hooks(lambda: exchanges, Group())

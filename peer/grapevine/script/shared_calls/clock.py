@@ -50,7 +50,8 @@ class CommonClock:
     def __init__(self, hooks: Hooks, agree: Callable[[int, bytes], bytes]) -> None:
         self._hooks, self._agree = hooks, agree
         self.local_offset = time.time() - _monotonic()  # from the monotonic clock to this host's wall clock
-        self._offset: float | None = None  # from the monotonic clock to the common one
+        self._offset = self.local_offset  # from the monotonic clock to the common one
+        self._largest_offset = -math.inf
         self._last = -math.inf
         self._position: Position = ()
         self._counts = Counter[str]()  # the readings of each line at this position
@@ -74,6 +75,8 @@ class CommonClock:
         position = () if reads is None else hooks.parts[0].position[:2]
         if position != self._position:
             self._position, self._counts = position, Counter()
+            # A reading is older than its arrival, so the largest offset is the most accurate one.
+            self._offset = max(self._offset, self._largest_offset)
         self._counts[key] += 1
         if self._counts[key] > FEW:  # a loop that waits, or one over many samples
             return self._own_time()
@@ -84,14 +87,13 @@ class CommonClock:
             link = hooks.parts[0].link
             is_alone = link.view.is_alone and not link.is_due(will_exchange=False)
             seconds = reads.see_clock(key, self._own_time if is_alone else partial(self._propose, TRANSIENT, key))
-        # A reading is older than its arrival, so the largest offset is the most accurate one.
-        self._offset = max(seconds - _monotonic(), -math.inf if self._offset is None else self._offset)
-        self._last = seconds
+        # Until the next event, the time continues from this reading. So a timeout lasts as long on a peer that is behind.
+        self._last, self._offset = seconds, seconds - _monotonic()
+        self._largest_offset = max(self._largest_offset, self._offset)
         return seconds
 
     def _own_time(self) -> float:
-        offset = self.local_offset if self._offset is None else self._offset
-        return max(_rounded(_monotonic() + offset), self._last + TICK)
+        return max(_rounded(_monotonic() + self._offset), self._last + TICK)
 
     def _propose(self, first_key: int, key: str) -> float:
         digest = blake2b(repr((self._position, key, self._counts[key])).encode(), digest_size=5).digest()
