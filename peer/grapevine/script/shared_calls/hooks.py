@@ -47,7 +47,8 @@ from grapevine.script.shared_calls.reduction.placeholders import Placeholders
 from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
-from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
+from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
+from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart, unwrapped
 from grapevine.script.shared_calls.trials.admission import Admission
 from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.state.scope import JoinScope, join_scope
@@ -123,7 +124,7 @@ class Hooks:
             patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
             patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
-            patches.enter_context(seen_reads(self._reads))
+            patches.enter_context(seen_reads(self.current_reads))
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
@@ -147,14 +148,21 @@ class Hooks:
             exchanges.thread = threading.get_ident()
         return exchanges.link.is_open and exchanges.is_outside()
 
-    def _reads(self) -> Reads | None:
+    def runs_script(self) -> bool:
+        """Return whether the thread that trains runs the script's own code now, outside of any forward pass."""
+        if self._parts is None:
+            return self.is_active and threading.current_thread() is threading.main_thread()
+        exchanges = self._parts[0]
+        return self.is_active and exchanges.link.is_idle and exchanges.is_outside() and not exchanges.is_nested
+
+    def current_reads(self) -> Reads | None:
         if self._parts is None or not (self.has_trained and self._is_outside()) or self._parts[0].is_nested:
             return None
         return self._parts[2].reads
 
     def current_skipping(self) -> Skipping | None:
         """Batches are logged wherever reads are."""
-        return None if self._reads() is None else self.skipping
+        return None if self.current_reads() is None else self.skipping
 
     # calls
 
@@ -207,6 +215,7 @@ class Hooks:
         ) is None:
             return None
         exchanges, pending, forward = self.parts
+        arguments = arguments and unwrapped(arguments)
         work = ModuleCall(
             exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
         )
@@ -384,8 +393,8 @@ class Hooks:
 
     def _log_loss(self, loss: Any) -> None:
         """A loss can contain a penalty on the weights, which are old in a fast-forward."""
-        if type(loss) is Tensor and not (loss.dim() or loss.is_meta or is_transformed()):
-            exchanges = self.parts[0]
+        if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
+            exchanges, loss = self.parts[0], plain_alias(loss)
             self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
             if self.has_trained and self._is_outside():
                 log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
@@ -503,4 +512,5 @@ def _pattern(arguments: Tree) -> tuple[object, ...]:
             pattern.append((leaf.dim(), str(leaf.dtype), fitting, leaf.requires_grad, leaf.is_leaf))
         else:
             pattern.append(leaf if isinstance(leaf, bool | None) else type(leaf).__name__)
+    pattern += [(place, each.signature(arguments.leaves[place])) for place, each in arguments.metadata.items()]
     return tuple(pattern)
