@@ -61,7 +61,7 @@ def selected(cases: Mapping[str, Case], given: argparse.Namespace) -> Iterator[t
     """Yield (repetition, case, run) for all runs that the options select."""
     for name in given.only:
         for run in cases[name].runs:
-            if name == "scripts" and not (given.scripts and own_scripts.command_file(run, given.scripts).exists()):
+            if name == "scripts" and not (given.scripts and own_scripts.exists(run, given.scripts)):
                 continue
             if any(word in run.name for word in given.rows) and (run.threads == 1 or given.two_threads):
                 repeats = given.repeats if given.repeats is not None else 10 if run == STEADY else 3

@@ -80,9 +80,13 @@ def unshareable(alone: Results, ours: Results) -> Verdict:
 def scripts_case(names: Sequence[str]) -> Case:
     def judge(*results: Results) -> Verdict:
         gains, texts = [], []
-        for name, alone, ours, ddp in zip(names, results[::4], results[1::4], results[3::4], strict=True):
+        by_run = dict(zip(runs, results, strict=True))
+        for name in names:
+            alone, ours, _, ddp, with_options = (by_run[run] for run in own_scripts.runs_of(name))
             gains.append(ratio(alone, ours, "whole"))
-            texts.append(f"{name} {gains[-1]:.2f}" + (f" (DDP {ratio(alone, ddp, 'whole'):.2f})" if ddp else ""))
+            others = {"DDP": ddp, "with its options": with_options}
+            notes = [f" ({label} {ratio(alone, each, 'whole'):.2f})" for label, each in others.items() if each]
+            texts.append(f"{name} {gains[-1]:.2f}{''.join(notes)}")
         middle = statistics.median(gains)
         return f"median {middle:.2f}: {', '.join(texts)}", middle >= 1.5 and min(gains) > 1
 
