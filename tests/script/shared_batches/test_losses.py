@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.optim import SGD
 
 from grapevine.script.step_gradients.losses import COMPARING, MIXED
-from tests.script.shared_batches.two_processes import BATCH, Machine, Share, batches, check, make_model
+from tests.script.shared_batches.two_processes import BATCH, FIRST_PART, Machine, Share, batches, check, make_model
 
 
 def classes(targets: Tensor) -> Tensor:
@@ -31,6 +31,14 @@ def is_token(targets: Tensor) -> Tensor:
     return targets.abs() > torch.tensor([0.0, 0.4, 0.7, 0.9])
 
 
+def means(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return a vector of losses that is filled in place, as detectors do."""
+    losses = torch.zeros(2)
+    losses[0], losses[1] = mse_loss(outputs, targets), outputs.abs().sum() / len(outputs)
+    losses[1] *= 0.5
+    return losses
+
+
 def similarities(outputs: Tensor, targets: Tensor) -> Tensor:
     return cross_entropy(outputs @ targets.T, torch.arange(len(outputs)))
 
@@ -44,6 +52,9 @@ LOSSES: dict[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
     "sum by a constant": lambda o, t, w: (o - t).square().sum() / BATCH,
     "own mean": lambda o, t, w: (o - t).square().sum() / len(o),
     "mean by a factor": lambda o, t, w: 1 / (2 * len(o)) * (o - t).square().sum(),
+    "means times the batch size": lambda o, t, w: (0.05 * mse_loss(o, t) + o.abs().mean()) * len(o),
+    "vector of means times the batch size": lambda o, t, w: (means(o, t) * len(o)).sum(),
+    "mean times the size of one shard": lambda o, t, w: mse_loss(o, t) * FIRST_PART,
     "mean by weights": lambda o, t, w: ((o - t).square() * torch.full_like(t, 1 / len(t))).sum(),
     "mean over the second dimension": lambda o, t, w: (o - t).T.square().sum(0).mean(),
     "loop": lambda o, t, w: torch.stack([(a - b).square().sum() for a, b in zip(o, t, strict=True)]).mean(),

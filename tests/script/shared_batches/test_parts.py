@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch import nn
 from torch.utils.data import (
     DataLoader,
     TensorDataset,
@@ -15,7 +16,9 @@ from torch.utils.data import (
 
 from grapevine.balancing.shards import Part
 from grapevine.script.loader.batches import Batches
+from grapevine.script.step_gradients.hooks import Gradients
 from tests.script.shared_batches.loops import SAMPLES, Loop, numbers, sizes
+from tests.script.shared_batches.two_processes import LocalAdder
 
 
 def test_a_step_without_a_new_batch_keeps_its_weight() -> None:
@@ -125,6 +128,18 @@ def test_an_epoch_without_data_explains_no_error_of_a_file() -> None:
     assert not batches.explains(OSError("Directory not empty"))
 
 
+def test_the_end_of_the_training_explains_the_error_of_a_loader_that_is_a_generator() -> None:
+    loop = Loop()
+    with loop.batches.active():
+        iterator = iter(DataLoader(SAMPLES, 10))
+        epoch = (next(iterator) for _ in range(5))
+        loop.train(epoch, 3)
+        loop.batches.end()
+        with pytest.raises(RuntimeError) as raised:
+            loop.train(epoch)
+    assert loop.batches.explains(raised.value)
+
+
 def test_machines_that_count_other_batches_change_their_parts_at_the_same_step() -> None:
     def train(num_before: int) -> list[float]:
         loop = Loop()
@@ -136,3 +151,26 @@ def test_machines_that_count_other_batches_change_their_parts_at_the_same_step()
             return loop.train(iterator, 5)
 
     assert train(5) == train(11) == [4, 4, 4, 7, 7]
+
+
+@pytest.mark.parametrize(("norm", "size"), [(nn.BatchNorm1d, 2), (nn.LazyBatchNorm1d, 2), (nn.InstanceNorm1d, 1)])
+def test_only_batch_norm_needs_two_samples_and_a_sum_counts_the_copy_once(
+    norm: Callable[[int], Any], size: int
+) -> None:
+    batches = Loop(Part(0.0, 0.5)).batches
+    gradients = Gradients(
+        LocalAdder(),
+        batches.samples_of_step,
+        num_whole=lambda: batches.num_whole,
+        num_copies=lambda: batches.num_copies,
+    )
+    with batches.active(), gradients.active():
+        norm(1)
+        optimizer = torch.optim.SGD([weight := torch.ones(1, requires_grad=True)])
+        for x in DataLoader(TensorDataset(torch.ones(10)), 2):
+            optimizer.zero_grad()
+            torch.autograd.backward((weight * x[0]).exp().sum())
+            expected = 2 * weight.detach().exp()
+            optimizer.step()
+            torch.testing.assert_close(weight.grad, expected)
+    assert len(x[0]) == size

@@ -47,8 +47,8 @@ from grapevine.system.torch_internals import (
     BASE_SEED,
     NEXT_INDEX,
     SAMPLER_ITERATOR,
+    BatchNorm,
     LoaderIterator,
-    NormBase,
     collates,
     dataset_of,
 )
@@ -137,6 +137,11 @@ class Batches:
     def num_whole(self) -> int:
         """How many samples the last step should have on all machines together; 0: unknown."""
         return self._steps.num_whole
+
+    @property
+    def num_copies(self) -> int:
+        """How many further samples the last step has computed, because shards of one sample were filled up."""
+        return self._steps.num_single * (self.min_samples - 1)
 
     @property
     def is_first_part(self) -> bool:
@@ -268,7 +273,9 @@ class Batches:
         """Return whether an error probably comes from an epoch without data, for instance from its mean loss."""
         kinds = (ZeroDivisionError, UnboundLocalError, StopIteration, IndexError)
         lacks_values = isinstance(error, ValueError | RuntimeError) and "empty" in str(error)
-        return self.num_empty_passes > 0 and (isinstance(error, kinds) or lacks_values)
+        # Python turns a StopIteration inside a generator into a RuntimeError.
+        is_stopped = error is not None and isinstance(error.__cause__, StopIteration)
+        return self.num_empty_passes > 0 and (isinstance(error, kinds) or lacks_values or is_stopped)
 
     def take_part(self, batch: T) -> T:
         """Return this machine's part of a batch that the loop has made itself. Each call counts as one batch."""
@@ -410,7 +417,7 @@ class Batches:
             patched(LoaderIterator, NEXT_INDEX, self._request),
             patched(LoaderIterator, "__next__", self._next),
             patched(nn.Module, "train", self._change_mode),
-            patched(NormBase, "__init__", self._need_two),
+            patched(BatchNorm, "__init__", self._need_two),
             divided_streams(),
             placeholder_batches(),
             nullcontext() if self._seed is None else seeded_numpy(),

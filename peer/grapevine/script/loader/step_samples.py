@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from grapevine.script.loader.passes import LoaderBatch, Modes, Progress
+from grapevine.script.loader.passes import LoaderBatch, Modes, Pass, Progress
 
 #: So many batches between two steps are enough to remember. A script that only evaluates makes no steps at all.
 MAX_RECEIVED: Final = 10_000
@@ -18,7 +18,7 @@ class StepSamples:
     batches_per_step: None until the script has made two steps. num_samples: how many samples this machine has computed.
     num_whole: how many samples the last step should have on all machines together; 0: unknown. digest: identifies the samples of the last
     batch. num_repeated: how many steps in a row have used the same whole batches again. counts_on: whether the loop's count of accumulated
-    batches continues in the next epoch."""
+    batches continues in the next epoch. num_single: how many shards from a loader had only one sample in the last step."""
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
@@ -27,6 +27,7 @@ class StepSamples:
         self.counts_on = self._has_used_part = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
+        self.num_single = 0
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
 
     @property
@@ -79,6 +80,8 @@ class StepSamples:
             self._weight = float(sum(batch.num_own for batch in divided or used))
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
+            shards = [batch for batch in divided if isinstance(batch.origin, Pass)]
+            self.num_single = sum(batch.num_own == 1 < batch.num_samples for batch in shards)
             self.digest = used[-1].digest
             self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
         self._learn_steps(len(used))

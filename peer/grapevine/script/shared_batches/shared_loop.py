@@ -55,7 +55,7 @@ from grapevine.script.state.scope import join_scope
 from grapevine.script.step_gradients.agreement import Agreement
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice, print_warning
-from grapevine.system.torch_internals import NormBase
+from grapevine.system.torch_internals import BatchNorm
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 
@@ -126,6 +126,7 @@ class SplitLoop:
             on_step=self._after_step,
             on_refusal=self._refuse,
             num_whole=lambda: self.batches.num_whole,
+            num_copies=lambda: self.batches.num_copies,
         )
         self.batches.random.accelerators = self.gradients.accelerators
         self.gradients.ratio = ratio
@@ -142,7 +143,7 @@ class SplitLoop:
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
-        if instances_of(NormBase):
+        if instances_of(BatchNorm):
             self.batches.min_samples = 2
         if (scope := join_scope()) is not None:  # so that older tensors stay out of the state
             self._patches.enter_context(scope.tracking_followers())

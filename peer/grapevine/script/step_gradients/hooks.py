@@ -109,6 +109,7 @@ class Gradients:
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself.
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
+    num_copies: returns how many copies of samples the gradient contains in addition to `weight`.
 
     Attributes:
     is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
@@ -128,6 +129,7 @@ class Gradients:
         on_step: Callable[[Optimizer], object] = lambda _: None,
         on_refusal: Callable[[str], object] = lambda _: None,
         num_whole: Callable[[], float] = lambda: 0.0,
+        num_copies: Callable[[], int] = lambda: 0,
     ) -> None:
         self._keeps_own, self._on_step, self._on_refusal, self._num_whole = keeps_own, on_step, on_refusal, num_whole
         self.is_whole_process, self.ratio = False, 0.0
@@ -140,7 +142,7 @@ class Gradients:
         self.refusal: str | None = None
         self.copy_time = CopyTime()
         self._adder = adder
-        self._weight = weight
+        self._weight, self._num_copies = weight, num_copies
         self._trained: WeakKeyDictionary[Optimizer, _Trained] = WeakKeyDictionary()
         self._scalers: WeakKeyDictionary[GradScaler, None] = WeakKeyDictionary()
         self._num_optimizers = 0
@@ -421,7 +423,8 @@ class Gradients:
         loss: float | None,
     ) -> float | None:
         """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown."""
-        printed, (factor, density) = self.losses.take(weight, self._num_whole(), trained.number)
+        computed = weight and weight + self._num_copies()
+        printed, (factor, density) = self.losses.take(computed, self._num_whole(), trained.number)
         if loss is None and printed:
             loss = sum(map(float, printed))
         self.loss = None if loss is None else loss * factor if weight and density else 0.0

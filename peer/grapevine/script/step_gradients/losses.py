@@ -1,7 +1,7 @@
 """Observes the losses from which a script computes its gradients.
 
 A machine computes the loss of its part of a batch. The last operations of this loss show how much the part counts: a mean over samples
-counts by its samples, a mean over tokens by its tokens, and sums are added.
+counts by its samples, a mean over tokens by its tokens, and sums are added. A mean times the batch size, as in YOLO, is a sum.
 
 After the step of the optimizer, the value of the loss is replaced by that of the whole batch. So most scripts print the same loss as on one
 machine, and all machines see the same one.
@@ -53,13 +53,18 @@ COMPARING: Final = (
 
 class Term(NamedTuple):
     """A loss is a sum of terms. shape: of the tensor whose elements the term adds up; None: it is a mean, or unknown. count: over how many
-    values it is a mean; None: one for each sample. factor, divisor: the numbers with which the script scales it."""
+    values it is a mean; None: one for each sample. factor, divisor: the numbers with which the script scales it. multipliers: the
+    separate numbers in `factor`."""
 
     shape: tuple[int, ...] | None = None
     count: Any = None
     factor: Any = 1.0
     divisor: Any = 1.0
     has_divisor: bool = False
+    multipliers: tuple[Any, ...] = ()
+
+    def multiplied(self, number: Any) -> Term:
+        return self._replace(factor=self.factor * number, multipliers=(*self.multipliers, number))
 
     def divided(self, number: Any) -> Term:
         return self._replace(divisor=self.divisor * number, has_divisor=True)
@@ -109,6 +114,8 @@ class Losses:
         self._sums: dict[
             tuple[int, int, int], _Sum
         ] = {}  # by the optimizer, the number of terms, and the position among them
+        # For each optimizer, up to two batch sizes by which the script has multiplied its loss.
+        self._multiplied_by: dict[int, set[float]] = {}
         self._shapes: list[list[int]] | None = None  # in the last loss; None: the next backward pass reads them
         self._sizes: dict[float, list[list[int]]] = {}  # number of samples -> shapes
         self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
@@ -125,9 +132,16 @@ class Losses:
         each = samples / len(losses)
         self._compare_shapes(each, is_divided=samples < whole)
         counts = [self._count(terms, each, optimizer, is_divided=samples < whole) for terms in losses]
-        if all(count is None for count in counts):
+        if all(count is None for count in counts) or self._is_times_batch_size(losses[0], each, optimizer):
             return known, Weighting(factor=(whole or samples) / samples)
         return known, Weighting(density=sum(each if count is None else count for count in counts) / samples)
+
+    def _is_times_batch_size(self, terms: list[Term], samples: float, optimizer: int) -> bool:
+        """Return whether the script multiplies its loss by the batch size. A constant can equal one size, so this needs two."""
+        sizes = self._multiplied_by.setdefault(optimizer, set())
+        if len(sizes) < 2 and all(samples in map(float, term.multipliers) for term in terms):
+            sizes.add(samples)
+        return len(sizes) == 2
 
     def _count(self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool) -> float | None:
         """Return over how many values a loss is a mean. Return None if it is a sum."""
@@ -245,7 +259,7 @@ def terms_of(loss: Tensor) -> list[Term]:
             elif name.startswith("DivB"):
                 nodes.append((inputs[0], term.divided(number)))
             else:
-                nodes.append((inputs[0], term._replace(factor=term.factor * number)))
+                nodes.append((inputs[0], term.multiplied(number)))
         elif name.startswith(COMBINING):
             nodes += [(each, term) for each in inputs]
         else:
