@@ -111,3 +111,17 @@ def test_latency_is_named_if_it_explains_the_wait(
     for _ in range(5):
         pace.add(waiting, 16, 32, num_bytes, computing=0.1)
     assert pace.limit()[0] == limit
+
+
+def test_steps_with_prefetched_whole_batches_say_nothing_about_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
+    pace = Pace()
+    pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+    for is_replicated in [True] * 9 + [False] * 3:
+        now += 4.0 if is_replicated else 2.0
+        own = 8 if is_replicated else 4
+        pace.add(0.0, own, 2 * own, is_replicated=is_replicated)
+        assert not any("too small" in sentence for sentence in pace.news())
+    assert pace.gain == pytest.approx(2.0)
+    assert pace.whole_gain == pytest.approx(44 / 38)

@@ -79,9 +79,19 @@ class Pace:
         if (num_machines := share.num_machines + len(share.link_seconds)) > self.num_machines:
             self.num_machines, self._changed_at, self._has_news = num_machines, time.monotonic(), True
 
-    def add(self, waiting: float, own: float, total: float, num_bytes: int = 0, computing: float | None = None) -> None:
+    def add(
+        self,
+        waiting: float,
+        own: float,
+        total: float,
+        num_bytes: int = 0,
+        computing: float | None = None,
+        *,
+        is_replicated: bool = False,
+    ) -> None:
         """Record that a gradient is complete. waiting: how many seconds this machine has waited for it. own, total: the samples of this
-        machine and of all. num_bytes: the size of the gradient. computing: seconds; None: all the other time since the last one."""
+        machine and of all. num_bytes: the size of the gradient. computing: seconds; None: all the other time since the last one.
+        is_replicated: all machines have computed the whole batch, because their loaders had requested it in advance."""
         self.num_steps += 1
         now = time.monotonic()
         computing, self._last_at = now - waiting - self._last_at if computing is None else computing, now
@@ -90,8 +100,11 @@ class Pace:
             return
         self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
         part = self._share.part.size
-        if part == 1:
+        self._waited += waiting
+        if part == 1 or is_replicated:
             self.whole_seconds.append(computing)
+        if is_replicated:
+            return
         if part and own:
             self._whole = computing * self.num_making_steps if self.is_whole else computing / part
         # A late machine catches up with steps that are shorter than those of the cluster.
@@ -100,7 +113,6 @@ class Pace:
             if own < total:
                 self._batches_alone += self._share.speed
                 self._batches_own += own / total
-        self._waited += waiting
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
         """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""

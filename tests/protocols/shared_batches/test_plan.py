@@ -8,9 +8,12 @@ from collections.abc import Callable
 
 import pytest
 
+from grapevine.allreduce.contribution import Contribution
 from grapevine.balancing.shards import divide
+from grapevine.protocols.shared_batches.leading.resting import FIRST_STEPS, EndedStep, RestingMachines
 from grapevine.protocols.shared_batches.leading.team import Team
 from grapevine.protocols.shared_batches.leading.wire_format import Wire
+from grapevine.protocols.shared_batches.messages import Gradient
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -134,3 +137,19 @@ def test_without_a_step_alone_the_speed_of_the_shards_decides(sum_seconds: float
     team = Team()
     team.at_most = 4 * 0.25
     assert {team.add(4, 4, 0.25 + sum_seconds, 0.0) for _ in range(30)} == sizes
+
+
+@pytest.mark.parametrize(("shard_seconds", "rests"), [(1.1, False), (2.0, True)])
+def test_steps_with_prefetched_whole_batches_make_no_machine_rest(shard_seconds: float, rests: bool) -> None:
+    """A loader with four workers has requested eight batches when the second machine joins."""
+    resting, now = RestingMachines(0, {0, 1}, lambda *_: None, can_rest=True, short_seconds=0.0), 0.0
+    for slot in (0, 1):
+        resting.admit(slot)
+    found: list[int] = []
+    for number in range(30):
+        samples, seconds = (8.0, 2.0) if number < 8 else (4.0, shard_seconds)
+        resting._team.alone_seconds[0], now = 2.0, now + seconds
+        gradient = Gradient(number, Contribution("0", samples, 1, True, ""), seconds, samples, 8, 1, None)
+        step = EndedStep(number, {0: gradient, 1: gradient}, dict.fromkeys((0, 1), samples / seconds), seconds, 1, 0.0)
+        found += resting.after_step(step._replace(number=number + FIRST_STEPS), now, may_change=True)
+    assert bool(found) == rests

@@ -256,7 +256,8 @@ class SplitLoop:
         if self.gradients.is_in_step:
             self.pace.add_wait(waiting, 1, num_bytes)
             return
-        self.pace.add(waiting, own, total, num_bytes)
+        is_replicated = self.batches.batch_size > 0 and total > max(own, self.batches.num_whole)
+        self.pace.add(waiting, own, total, num_bytes, is_replicated=is_replicated)
         self.pace.num_missing += max(self.batches.num_whole - total, 0.0)
         self._report_pace()
 

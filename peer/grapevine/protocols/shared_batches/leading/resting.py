@@ -190,6 +190,7 @@ class RestingMachines:
             self._resting.clear()
             return ()
         self._team.at_most = sum(gradient.samples for gradient in gradients.values()) / max(speeds.values())
+        self._team.num_prefetched = max(self._team.num_prefetched, *(each.num_ahead for each in gradients.values()), 0)
         num_all = len(self._resting.union(self._working))
         is_early = step.number < FIRST_STEPS and not self._team.is_hopeless(step.exchanging)
         if not (self._can_rest and may_change) or is_early or num_all == 1:

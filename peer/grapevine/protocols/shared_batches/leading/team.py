@@ -49,12 +49,14 @@ class Team:
     """Decides whether all machines make the steps, or the fastest one alone.
 
     alone_seconds: how long machines have needed for a step alone. at_most: an upper limit of this time, from the speed with which the
-    fastest machine computes its shards. can_shrink: whether one machine may continue alone."""
+    fastest machine computes its shards. can_shrink: whether one machine may continue alone. num_prefetched: the largest number of batches
+    that a loader has requested in advance. They keep the shards of the former team, so their steps do not count."""
 
     def __init__(self) -> None:
         self.alone_seconds: dict[int, float] = {}
         self.at_most = math.inf
         self.can_shrink = True
+        self.num_prefetched = 0
         self._steps: list[tuple[float, float]] = []  # the duration of each, and `at_most`
         self._pause = RETRY_SECONDS
         self._retry_at: float | None = None  # None: no machine is known to rest
@@ -77,7 +79,7 @@ class Team:
         self._steps += [(seconds, self.at_most)] * min(count, MAX_COUNT)
         may_shrink = size > 1 and self.can_shrink
         is_hopeless = may_shrink and self.is_hopeless(exchanging)
-        counted = self._steps[-1:] if is_hopeless else self._steps[TEAM_WARM_UP:]
+        counted = self._steps[-1:] if is_hopeless else self._steps[TEAM_WARM_UP + self.num_prefetched :]
         if not counted:
             return None
         durations, limits = zip(*counted, strict=True)
