@@ -82,7 +82,10 @@ def test_a_machine_that_joins_late_continues_in_the_same_way(
     assert joining.scaler.get_scale() == member.scaler.get_scale()
 
 
-def test_a_machine_that_joins_late_copies_the_mean_of_earlier_weights() -> None:
+@pytest.mark.parametrize("other_size", [1, 300])
+def test_a_machine_that_joins_late_copies_the_mean_of_earlier_weights(other_size: int) -> None:
+    other = torch.nn.Linear(other_size, other_size)  # a large one stays out of the state
+
     def train(num_steps: int) -> tuple[Training, AveragedModel]:
         training = Training(partial(SGD, lr=0.1))
         mean = AveragedModel(training.model, use_buffers=True)
@@ -95,6 +98,7 @@ def test_a_machine_that_joins_late_copies_the_mean_of_earlier_weights() -> None:
     member.gradients.is_whole_process = True
     expected = copy.deepcopy(mean.state_dict())
     state = copy.deepcopy(member.gradients.state())
+    assert other_size == 1 or other.weight.shape not in [getattr(each, "shape", None) for each in state["untrained"]]
     del member, mean
     joining, mean = train(2)
     joining.gradients.restore(state)

@@ -4,7 +4,9 @@ model."""
 from __future__ import annotations
 
 import gc
+import math
 import weakref
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -66,25 +68,34 @@ class ModelBuffers:
 
 def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
     """Return the weights that no optimizer trains, but that the script may change in each step: a mean of earlier weights, or a target
-    network. The list is empty if they are much larger than the model, such as a pretrained network.
+    network. If they are much larger than the model, such as a pretrained network, the list has only the copies of the model.
 
     trained: the parameters of all optimizers."""
     trained = list(trained)
     ids = {id(parameter) for parameter in trained}
     found: dict[int, Tensor] = {}
+    of_copies: set[int] = set()
+    limit, shapes = MAX_UNTRAINED * sum(map(Tensor.numel, trained)), _shapes(trained)
     gc.collect()  # then the modules are in the same order on all machines
     models, includes = select(trained, with_lazy=True)
     for root in models:
         parameters: dict[int, Tensor] = {id(parameter): parameter for parameter in root.parameters()}
         if parameters and not parameters.keys() & ids:
+            own = _shapes(parameters.values())
+            is_copy = shapes <= own and sum(map(math.prod, own.elements())) <= limit
             buffers = (buffer.tensor for module in root.modules() for buffer in _saved_buffers(module))
             parameters |= {id(tensor): tensor for tensor in buffers if tensor is not None}
+            of_copies.update(parameters if is_copy else ())
         found |= parameters
     weights = [
         tensor for number, tensor in found.items() if number not in ids and includes(tensor) and not is_lazy(tensor)
     ]
-    is_large = sum(map(Tensor.numel, weights)) > MAX_UNTRAINED * sum(map(Tensor.numel, trained)) + len(weights)
-    return [] if is_large else weights
+    is_large = sum(map(Tensor.numel, weights)) > limit + len(weights)
+    return [each for each in weights if id(each) in of_copies] if is_large else weights
+
+
+def _shapes(tensors: Iterable[Tensor]) -> Counter[tuple[int, ...]]:
+    return Counter(tuple(each.shape) for each in tensors if not is_lazy(each))
 
 
 def models_of(parameters: Iterable[Tensor]) -> list[nn.Module]:
