@@ -40,8 +40,9 @@ for epoch in range(20):
         output = model(torch.zeros(4, 2))
     errors, kind = (output - 0.45).abs(), os.environ["SCORE"]
     score = errors.mean() if kind == "tensor" else errors.numpy().mean()
-    if kind == "boxes":
-        torch.arange(100)[torch.arange(100) < 100 * output[0]].tolist()
+    if kind == "boxes":  # as in a detector, the number of values depends on the weights
+        boxes = errors[0].expand(1000)[torch.arange(1000) < 1000 * output[0]]
+        score = boxes.numpy().mean()
     scheduler.step(score)
     if score < best:
         best, num_bad, best_state = score, 0, copy.deepcopy(model.state_dict())

@@ -33,18 +33,18 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 @pytest.mark.parametrize("score", ["tensor", "numpy", "boxes"])
-def test_a_resumed_run_decides_as_before_or_fails(score: str, machine: Start, tmp_path: Path, plain: list[str]) -> None:
+def test_a_resumed_run_decides_as_before(score: str, machine: Start, tmp_path: Path, plain: list[str]) -> None:
     run, deadline = machine(*SAVING, SCRIPT, SCORE=score, GO="never"), time.monotonic() + PATIENCE_SECONDS
     while saved_steps(tmp_path) < 52:
         assert run.is_running, run.output
         assert time.monotonic() < deadline, run.output
         time.sleep(0.05)
     run.kill()
-    if score == "boxes":
-        assert "another number of values" in machine(*SAVING, SCRIPT, SCORE=score).finish(9)
-    output = machine(*SAVING, *["--resume-changed"] * (score == "boxes"), SCRIPT, SCORE=score).finish()
+    output = machine(*SAVING, SCRIPT, SCORE=score).finish()
     assert "skips the steps before it" in output
-    assert results(output) == plain, output
+    assert output.count("another number of values") == (score == "boxes")
+    first = -2 if score == "boxes" else 0  # the last epoch is never skipped
+    assert results(output)[first:] == plain[first:], output
 
 
 @pytest.mark.parametrize("score", ["tensor", "boxes"])
@@ -63,12 +63,10 @@ def test_a_killed_peer_trains_on_after_a_restart(score: str, machine: Start, tmp
     go.touch()
     output = second.finish()
     first.finish()
-    if score == "boxes":
-        assert "keeps its own count of epochs" in output
-    else:
-        # The step in which the peer was lost lacks its samples, so later scores can differ from plain `python`.
-        assert results(output) == results(first.output), output
-        assert (len(results(output)), results(output)[-1]) == (len(plain), plain[-1])
+    # The step in which the peer was lost lacks its samples, so later scores can differ from plain `python`.
+    start = -2 if score == "boxes" else 0
+    assert results(output)[start:] == results(first.output)[start:], output
+    assert (len(results(output)), results(output)[-1]) == (len(plain), plain[-1])
 
 
 def test_a_resumed_run_has_the_training_sums_of_plain_python(machine: Start, tmp_path: Path) -> None:

@@ -79,3 +79,38 @@ def test_a_validation_on_the_training_set_has_data_after_the_training_has_ended(
             model.eval()
             lengths.append(len([*loader()]))
     assert lengths == [len(loader()), len(loader()), 0, len(loader())]
+
+
+class Repeated:
+    def __init__(self, sampler: Any) -> None:
+        self.sampler = sampler
+
+    def __iter__(self) -> Iterator[Any]:
+        while True:
+            yield from self.sampler
+
+
+class EndlessLoader(DataLoader[Any]):
+    """Reads all epochs from one endless iterator, as the loaders of YOLO do. It gets a new iterator in its third epoch."""
+
+    def __init__(self) -> None:
+        super().__init__(SAMPLES, 5, shuffle=True, generator=torch.Generator().manual_seed(0))
+        object.__setattr__(self, "batch_sampler", Repeated(self.batch_sampler))
+        self.num_epochs = 0
+
+    def __len__(self) -> int:
+        return 10
+
+    def __iter__(self) -> Any:
+        if self.num_epochs in (0, 2):
+            self.endless = self._get_iterator()
+        self.num_epochs += 1
+        return (next(self.endless) for _ in range(len(self)))
+
+
+@pytest.mark.parametrize("steps", [14, 20, 21, 33])
+def test_a_loader_with_an_endless_iterator_continues_after_a_position(steps: int) -> None:
+    whole = train(EndlessLoader().__iter__)
+    found = [samples for samples, _ in train(EndlessLoader().__iter__, steps, whole[steps - 1][1])]
+    assert found[steps - 1 :] == [samples for samples, _ in whole[steps - 1 :]]
+    assert {len(samples) for samples in found[2 : steps - 1]} == {1}

@@ -70,6 +70,11 @@ class EarlierFiles:
         is_right = earlier and earlier.suffix == path.suffix and earlier not in self.outdated
         return earlier if earlier and is_right and os.path.lexists(earlier) else None
 
+    def namesake(self, path: Path) -> Path | None:
+        """Return the only file of the interrupted run that has the name of this one, such as `train/best.pt` for `train2/best.pt`."""
+        found = [each for each in self._earlier.values() if each.name == path.name]
+        return found[0] if len(found) == 1 and found[0] not in self.outdated else None
+
 
 def _time_of(path: Path) -> int:
     """Return when a file was changed, in nanoseconds; 0 if there is none."""

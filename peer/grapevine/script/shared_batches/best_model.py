@@ -99,7 +99,9 @@ class ModelFiles(KeptFiles):
             return path not in self._earlier.outdated
         if not is_binary(path):
             return True
-        if (earlier := self._earlier.counterpart(path)) is not None and self._keeps(earlier):
+        # If its evaluations have other results than in the run, the script writes its best model after another step.
+        earlier = self._earlier.counterpart(path) or self._earlier.namesake(path)
+        if earlier is not None and self._keeps(earlier):
             with (
                 suppress(OSError),
                 earlier.open("rb") as old,

@@ -35,15 +35,16 @@ OWN_COUNT: Final = (
 OTHER_START: Final = (
     f"this script started with other weights than the run, perhaps from a checkpoint of its own. {OWN_COUNT}"
 )
-NO_METRICS: Final = "the results of the run's earlier evaluations can't be restored: {}"
-TO_RESUME: Final = "The checkpoint stays. If these results decide nothing, such as early stopping or the best model, add --resume-changed"
+NO_METRICS: Final = (
+    "evaluations in the skipped steps print and log other results than in the run, because {}. The best score, the counters of "
+    "early stopping and the learning rate are taken from the run"
+)
 OTHER_TRAINING: Final = (
     "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
 )
-ENDED_EARLY: Final = (
-    "the training has not continued: the script ended after {} steps, while it skipped to step {}. Check that it has the "
-    "same number of epochs as the run"
-)
+ENDED_EARLY: Final = "the training has not continued: the script ended after {} steps, while it skipped to step {}. {}"
+CHECK_EPOCHS: Final = "Check that it has the same number of epochs as the run"
+STOPPED_EARLY: Final = "If it has stopped on the result of an evaluation, raise its patience and add --resume-changed"
 RESTARTED: Final = f"the script has ended in steps that it skipped before its restart. {OWN_COUNT}"
 
 
@@ -69,9 +70,8 @@ class CatchUp:
         self.metrics = Metrics(lambda: batches.phase, self._on_mismatch)
         self.num_uncounted = self._num_sums = 0
         self._no_skip_notice = ""  # set if the loop must not skip steps
-        self._has_warned = False
+        self._has_other_metrics = False
         self._counters: SavedCounters | None = None  # of a loaded state, until the script reaches their statement
-        self._error: ClusterError | None = None
         self._gradients, self._batches = gradients, batches
         batches.on_training_break = self.metrics.sync_counters
         batches.on_request = self.metrics.counters.correct_sums
@@ -98,31 +98,17 @@ class CatchUp:
             self._counters = None
 
     def count(self, num_sums: int) -> None:
-        """Record that all-reduce number `num_sums` begins. Raises ClusterError."""
+        """Record that all-reduce number `num_sums` begins."""
         self.metrics.move_to(num_sums)
         self._counters = None
         self._num_sums = num_sums
-        if self._error is not None:  # also if the script has caught it in its evaluation
-            raise self._error
 
     def _on_mismatch(self, reason: str) -> None:
-        """Handle a skipped evaluation that would get wrong results. Raises ClusterError."""
-        if self._num_sums >= self._target:
-            return  # the script has the right weights for this step
-        sentence = NO_METRICS.format(reason)
-        if not self._is_checkpoint:
-            print_warning(f"{sentence}. {OWN_COUNT}")
-            self.num_uncounted += self._target - self._num_sums
-            self._target, self.is_aligned = 0, False
-            self._no_skip_notice = f"{sentence}. {OWN_COUNT}"
-            self.metrics.end_replay()
-            self._batches.end_skip(has_arrived=False)
-        elif not self.accepts_changes:
-            self._error = ClusterError(f"{sentence}. {TO_RESUME}", ExitCode.INCOMPLETE)
-            raise self._error
-        elif not self._has_warned:
-            self._has_warned = True
-            print_warning(sentence)
+        """Warn once that skipped evaluations get other results than in the run. The counters undo what the script concludes from them."""
+        has_right_weights = self._num_sums >= self._target
+        if not (has_right_weights or self._has_other_metrics):
+            self._has_other_metrics = True
+            print_warning(NO_METRICS.format(reason))
 
     def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.
@@ -154,7 +140,8 @@ class CatchUp:
     def failure(self, num_sums: int) -> ClusterError | None:
         """Return the error for a script that ends now, if it has not reached the step of its state."""
         if self.is_skipping and num_sums < self._target:
-            return self._error or ClusterError(ENDED_EARLY.format(num_sums, self._target), ExitCode.CONFIG)
+            fix = STOPPED_EARLY if self._has_other_metrics else CHECK_EPOCHS
+            return ClusterError(ENDED_EARLY.format(num_sums, self._target, fix), ExitCode.CONFIG)
         return None
 
     def begin(self, state: dict[str, Any], num_sums: int, *, is_checkpoint: bool, is_final: bool) -> None:

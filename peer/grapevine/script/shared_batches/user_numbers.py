@@ -20,6 +20,7 @@ import numpy
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
+from grapevine.script.shared_batches.framework_scores import framework_frames, framework_scores
 from grapevine.script.state.read_keys import COMPREHENSIONS, is_user_file
 
 #: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
@@ -69,6 +70,8 @@ class UserNumbers:
     def __init__(self, frames: dict[FrameType, MutableMapping[str, Any]]) -> None:
         self.variables: dict[str, Variable] = {}
         self._sizes: set[int] = set()  # the lengths of all tensors and arrays, and all dimensions of those in a model
+        trainers = [names.get("self") for frame, names in frames.items() if not is_user_file(frame.f_code.co_filename)]
+        frames = {frame: names for frame, names in frames.items() if is_user_file(frame.f_code.co_filename)}
         self._frames = frames
         roots: dict[str, Any] = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
         for frame, names in frames.items():
@@ -76,6 +79,9 @@ class UserNumbers:
                 roots[f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"] = names
         self._roots = {id(names) for names in roots.values()}
         self._search(roots)
+        for path, owner, name in framework_scores(trainers):
+            if (value := owner.get(name)) is None or _is_number(type(value)):
+                self.variables[path] = Variable(owner, name, value)
 
     def is_size(self, variable: Variable) -> bool:
         """Return whether a variable equals the size of a tensor, or the length of a list in the same object, as in a replay buffer."""
@@ -121,7 +127,7 @@ def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
     """Search the variables of this thread. With `writes`, they may be overwritten inside the `with` block."""
     frames: dict[FrameType, MutableMapping[str, Any]] = {}
     snapshots: list[tuple[FrameType, bool]] = []
-    for frame in [*user_frames()][::-1]:
+    for frame in [*user_frames(), *framework_frames()][::-1]:
         is_function = frame.f_code.co_flags & CO_OPTIMIZED
         names = frame.f_locals if is_function else frame.f_globals
         if is_function and sys.version_info < (3, 13):
