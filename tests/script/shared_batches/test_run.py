@@ -166,7 +166,7 @@ def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, machine: Start, tmp_pa
     (command := start_two(machine, tmp_path, INTERRUPTED)).wait_for("^step$")
     (os.killpg if is_terminal else os.kill)(command.pid, signal.SIGINT)
     output = command.finish(130)
-    assert re.search(r"^saved\ngrapevine: interrupted\ngrapevine: \d+ steps in", output, re.MULTILINE), output
+    assert re.search(r"^saved\ngrapevine: interrupted\ngrapevine: \d+ steps? in", output, re.MULTILINE), output
     assert "Traceback" not in output
 
 
