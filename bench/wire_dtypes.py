@@ -1,6 +1,6 @@
 """Compare the formats of `--wire-dtype` on a slow link, in virtual time: seconds to a target loss, bytes and accuracy.
 
-    python bench/compression.py [--seeds 3] [--lr 0.3] [--target-loss 0.1] [--partition iid]
+    python bench/wire_dtypes.py [--seeds 3] [--lr 0.3] [--target-loss 0.1] [--partition iid]
 
 Eight peers train the digits MLP in the simulator, over the network of bench/scenarios/20mbit.toml. The table shows medians over the seeds.
 """
