@@ -54,6 +54,7 @@ class World:
         return {
             f"{name}.py": f"value = {version!r}\ndef main(): import vine; print(vine.value)",
             f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+            + "Provides-Extra: runtime\n"
             + "".join(f"Requires-Dist: {each}\n" for each in requires),
             f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
             f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
@@ -166,9 +167,19 @@ async def test_each_kind_of_package_arrives(world: World, tmp_path: Path) -> Non
         await world.install(), "heavy", "grapevine_train", "cloned", "snake", "exact", "flame", "driver", "mine"
     )
     assert found == ["1", "3", "4", "5", "6+cpu", "7", "8", "9"]
-    assert world.count("lacks flame==7+cpu, so it has flame==7")
+    assert world.count("did not get flame==7+cpu, so the host has flame==7")
     assert not world.count("can't")
     assert not [*world.home.rglob("token"), *world.home.rglob("keys.py")]
+
+
+async def test_another_build_gets_its_own_dependencies(world: World) -> None:
+    world.add("flame", "7+cu12")
+    world.add("toolkit", "12")
+    world.publish("toolkit", "12")
+    world.publish("flame", "7", "toolkit[runtime]==13; os_name == 'posix'")
+    world.publish("toolkit", "13", "runtime; extra == 'runtime'")
+    world.publish("runtime", "13")
+    assert values(await world.install(), "flame", "toolkit", "runtime") == ["7", "13", "13"]
 
 
 async def test_an_editable_project_stays_the_code_of_the_user(world: World, tmp_path: Path) -> None:

@@ -136,7 +136,7 @@ class Environment:
             pins = sorted({*lacking} & {*plan.pins}, key=lambda each: (name_of(each) not in plan.needed, each))
             failed = pip.install_each(base, pins, "--no-deps", "--ignore-installed")
             if is_new or {*failed} != {*lacking}:
-                lacking[:] = failed + self._install_for_platform(pip)
+                lacking[:] = failed + self._install_for_other_builds(pip) + self._install_for_platform(pip)
 
     def _link_earlier(self, lacking: list[str]) -> None:
         """Take the packages that an earlier base has in the same version, and remove them from the list."""
@@ -168,8 +168,17 @@ class Environment:
         if errors := errors or pip.run(self._base, "-r", plain, "-c", constraints):
             raise Failure(f"it can't install the requirements together with those of Grapevine\n{errors}")
 
+    def _install_for_other_builds(self, pip: Pip) -> list[str]:
+        """Install the dependencies of the packages that have another build than on the launcher. Return the pins of those that fail.
+
+        The launcher's versions must give way here: they can be those of another CUDA."""
+        builds = {name_of(pin): pin for pin in self._plan.pins if re.fullmatch(r"\S+==\S+\+\S+", pin)}
+        present = [f"{name_of(each.name)}=={each.version}" for each in distributions(path=[str(site_of(self._base))])]
+        others = sorted(each for each in present if builds.get(name_of(each), each) != each)
+        return [builds[name_of(each)] for each in pip.install_each(self._base, others)]
+
     def _install_for_platform(self, pip: Pip) -> list[str]:
-        """Add the dependencies that the launcher's platform or build does not have, such as CUDA for torch. Return those that fail."""
+        """Add the dependencies that the launcher's platform does not have, such as CUDA for torch. Return those that fail."""
         present = [*distributions(path=[str(site_of(self._base))])]
         known = {*map(name_of, (*self._plan.pins, *self._plan.wheels))}
         lines = {line for each in present for line in each.requires or () if re.search(r";(?!.*\bextra\b)", line)}

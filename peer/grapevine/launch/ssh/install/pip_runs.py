@@ -102,8 +102,10 @@ class Pip:
             return self.install_each(layer, first, *words) + self.install_each(layer, rest, *words)
         (package,) = packages
         public = re.fullmatch(r"(\S+==\S+)\+\S+", package)
-        if public and "No matching distribution" in errors and not self.run(layer, *words, public[1]):
-            self._notify(f"its index lacks {package}, so it has {public[1]}; --requirements FILE selects another build")
+        if public and not self.run(layer, *words, public[1]):
+            self._notify(
+                f"pip did not get {package}, so the host has {public[1]}; --requirements FILE selects another build"
+            )
             return []
         if name_of(package) in self._needed:
             raise Failure(
