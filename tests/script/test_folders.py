@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import shutil
 from pathlib import Path
 
 import pytest
 
-from grapevine.script.file_access.listing_order import common_order
+from grapevine.script.file_access.listing_order import common_order, sorted_order
 
 
 def test_the_first_order_of_the_same_names_counts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,6 +18,16 @@ def test_the_first_order_of_the_same_names_counts(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(os, "listdir", lambda path, own=own: [*own])
         with common_order(agreed.setdefault):
             assert os.listdir("data") == [*common]
+
+
+def test_all_ways_to_list_a_folder_have_the_common_order(tmp_path: Path) -> None:
+    names = [f"{number:02}.txt" for number in range(20)]
+    for name in (*names[::2], *names[1::2]):
+        (tmp_path / name).touch()
+    with sorted_order():
+        for paths in (tmp_path.iterdir(), tmp_path.glob("*.txt"), tmp_path.rglob("*"), glob.glob(f"{tmp_path}/*")):
+            assert [*map(os.path.basename, paths)] == names
+        assert next(os.walk(tmp_path))[2] == names
 
 
 @pytest.mark.parametrize("answer", [b"", b"\xff" * 12])

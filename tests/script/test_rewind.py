@@ -107,6 +107,13 @@ def pruned_by_glob(epoch: int) -> None:
         old.unlink()
 
 
+def pruned_by_scandir(epoch: int) -> None:
+    numbered(epoch)
+    with os.scandir("out") as entries:
+        for old in sorted(each.path for each in entries)[:-1]:
+            os.remove(old)
+
+
 def linked(epoch: int) -> None:
     pruned_by_name(epoch)
     Path("last.pt").unlink(missing_ok=True)
@@ -167,6 +174,7 @@ class Style(NamedTuple):
 STYLES: Final = {
     **{save.__name__: Style(save, load_last) for save in (in_place, renamed, rotated, through_temporary_file, linked)},
     **{save.__name__: Style(save, load_numbered) for save in (numbered, pruned_by_name, pruned_by_glob)},
+    "pruned_by_scandir": Style(pruned_by_scandir, load_numbered),
     "with_pointer": Style(with_pointer, load_pointer),
     "pruned_file_by_file": Style(pruned_file_by_file, load_folder),
     "in_folder": Style(in_folder, load_folder),

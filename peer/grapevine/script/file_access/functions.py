@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import builtins
+import glob
+import inspect
 import io
 import os
 import shutil
@@ -64,6 +66,21 @@ def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterat
                     os.supports_follow_symlinks.add(new := getattr(module, name))
                     if new is not old:
                         stack.callback(os.supports_follow_symlinks.discard, new)
+        yield
+
+
+@contextmanager
+def patchable_glob() -> Iterator[None]:
+    """Let `Path.glob` call the present functions of `os` inside a `with` block. Python 3.13 binds them at import."""
+
+    def look_up(old: Method) -> Method:
+        return staticmethod(lambda *args, **options: getattr(os, old.__name__)(*args, **options))
+
+    globber = getattr(glob, "_StringGlobber", None)
+    with ExitStack() as stack:
+        for name in ("scandir", "lstat"):
+            if inspect.isbuiltin(getattr(globber, name, None)):
+                stack.enter_context(patched(globber, name, look_up))
         yield
 
 

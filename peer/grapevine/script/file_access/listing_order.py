@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from zlib import crc32
 
+from grapevine.script.file_access.functions import patchable_glob
 from grapevine.script.patching import Method, patched
 from grapevine.system.mirror import original
 
@@ -40,6 +41,19 @@ class Entries:
 
     def close(self) -> None:
         self._entries = iter(())
+
+
+class PlacedEntry:
+    """An `os.DirEntry` that has its path in this folder, wherever its file is. From Python 3.14 on, `Path.glob` returns these paths."""
+
+    def __init__(self, entry: os.DirEntry[str], folder: str | os.PathLike[str]) -> None:
+        self._entry, self.path = entry, os.path.join(folder, entry.name)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._entry, name)
 
 
 def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager[None]:
@@ -104,5 +118,5 @@ def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> I
 
         return scandir
 
-    with patched(os, "listdir", listing), patched(os, "scandir", scanning):
+    with patched(os, "listdir", listing), patched(os, "scandir", scanning), patchable_glob():
         yield

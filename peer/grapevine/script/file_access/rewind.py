@@ -8,8 +8,6 @@ These patches lie below those of stale_weights.py, and never see a write of wron
 
 from __future__ import annotations
 
-import glob
-import inspect
 import os
 import shutil
 import threading
@@ -23,7 +21,7 @@ from weakref import WeakKeyDictionary
 
 from grapevine.script.file_access import functions
 from grapevine.script.file_access.journal import FileJournal, copy_entry, is_folder, modification_time, tree
-from grapevine.script.file_access.listing_order import Entries
+from grapevine.script.file_access.listing_order import Entries, PlacedEntry
 from grapevine.script.file_access.redirection import CHECKPOINTS, is_path, place_of, reopen
 from grapevine.script.patching import Method
 from grapevine.system.mirror import in_mirror, is_private, original
@@ -102,13 +100,8 @@ class FileRewind:
             functions.LINK: partial(self._wrap, self._link, ("src", "dst"), at=1),
             functions.MAKE_FOLDER: partial(self._wrap, self._make_folder, ("path",)),
         }
-        # `Path.glob` of Python 3.13 binds these functions at import.
-        globber: Any = getattr(glob, "_StringGlobber", None)
-        if all(inspect.isbuiltin(getattr(globber, name, None)) for name in ("scandir", "lstat")):
-            wrappers[((globber, "scandir"),)] = lambda old: staticmethod(self._wrap(self._list, (), old))
-            wrappers[((globber, "lstat"),)] = lambda old: staticmethod(self._wrap(self._inspect, (), old))
         try:
-            with functions.replaced(wrappers):
+            with functions.replaced(wrappers), functions.patchable_glob():
                 yield
         finally:
             self._pid = 0  # the script may keep a patched function
@@ -213,15 +206,21 @@ class FileRewind:
         if not self._view or isinstance(path, bytes):
             return old(path)
         folder = original(Path(os.path.realpath(path)))
-        found = old(path if self._view.get(folder) and os.path.isdir(path) else self._visible(path))
-        if folder not in self._earlier and folder not in self._inputs:
+        source = path if self._view.get(folder) and os.path.isdir(path) else self._visible(path)
+        found = old(source)
+        if source is path and folder not in self._earlier and folder not in self._inputs:
             return found
         changed = {each.name: shown for each, shown in [*self._view.items()] if each.parent == folder}
         entries = {getattr(each, "name", each): each for each in found}
         for other in {shown.parent for name, shown in changed.items() if shown and name not in entries}:
             entries = {name: each for each in old(other) if (name := getattr(each, "name", each)) in changed} | entries
         listed = [each for name, each in entries.items() if changed.get(name, True)]
-        return listed if isinstance(found, list) else Entries(listed)
+        if isinstance(found, list):
+            return listed
+        # With the path of a backup, the script could delete it.
+        return Entries(
+            [each if each.path == os.path.join(path, each.name) else PlacedEntry(each, path) for each in listed]
+        )
 
     def _make_folder(self, old: Method, path: Any, *args: Any, **options: Any) -> None:
         if self._is_result(path):
