@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
+from grapevine.launch.tasks import forkserver
 from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
 
 
@@ -73,6 +74,26 @@ def test_a_generator_that_only_one_machine_makes_shifts_no_others() -> None:
         np.random.RandomState()
         drawn = UNSEEDED["RandomState"]()
     assert drawn == twice(UNSEEDED["RandomState"])[0]
+
+
+def unseeded_numbers(_: object) -> tuple[object, ...]:
+    return np.random.default_rng().random(), *(draw() for draw in UNSEEDED.values())
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+def test_workers_from_a_fork_server_have_the_numbers_of_forked_ones() -> None:
+    forkserver.context()  # otherwise the loader would start a fork server without torch, which all later tests would use
+
+    def epochs(start: str) -> list[object]:
+        data = TensorDataset(torch.zeros(1))
+        loader = DataLoader(data, num_workers=1, collate_fn=unseeded_numbers, multiprocessing_context=start)
+        seed_generators(0)
+        with seeded_numpy(), common_entropy(1):
+            return [*loader, *loader]
+
+    assert epochs("forkserver") == epochs("fork")
 
 
 @pytest.mark.slow

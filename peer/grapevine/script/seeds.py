@@ -7,9 +7,11 @@ import os
 import random
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial, wraps
 from itertools import count
+from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any
 
@@ -17,6 +19,10 @@ import numpy
 import torch
 
 from grapevine.script.patching import Method, patched
+
+_Patches = Callable[[], AbstractContextManager[None]]
+#: Keeps the patches of a child process until it ends.
+_inherited_patches = ExitStack()
 
 
 def seed_generators(seed: int) -> None:
@@ -34,16 +40,20 @@ def seeded_numpy() -> Iterator[None]:
     def replace(make: Method) -> Method:
         return lambda seed=None: make(numpy.random.randint(1 << 31) if seed is None else seed)
 
-    with patched(numpy.random, "default_rng", replace):
+    with patched(numpy.random, "default_rng", replace), _inherited(lambda: seeded_numpy):
         yield
 
 
-@contextmanager
-def common_entropy(seed: int) -> Iterator[None]:
+def common_entropy(seed: int) -> AbstractContextManager[None]:
     """Inside a `with` block, generators that would take a seed from the operating system get one that is the same on all machines.
 
     No other generator advances. `secrets`, `uuid`, `os.urandom` and the `random.Random` of libraries stay unpredictable."""
-    entropy = _Entropy(seed)
+    return _entropy_of_process([seed])
+
+
+@contextmanager
+def _entropy_of_process(lineage: list[int]) -> Iterator[None]:
+    entropy = _Entropy(lineage)
 
     def for_python(old: Method) -> Method:
         return lambda a=None, version=2: old(own_seed(a), version)
@@ -65,21 +75,59 @@ def common_entropy(seed: int) -> Iterator[None]:
             stack.enter_context(patched(module, "seed", lambda _: seed_torch))
         if hasattr(numpy.random.bit_generator, "randbits"):  # the only source of entropy in numpy, but not a public one
             stack.enter_context(patched(numpy.random.bit_generator, "randbits", lambda _: entropy.bits))
+        stack.enter_context(_inherited(lambda: partial(_entropy_of_process, entropy.new_child())))
         yield
+
+
+@contextmanager
+def _inherited(for_child: Callable[[], _Patches]) -> Iterator[None]:
+    """Pass patches on to the processes of `multiprocessing` that are not forked from this one, inside a `with` block. From Python 3.14 on,
+    the workers of a DataLoader are such processes. for_child: called for each of them; its result is pickled."""
+
+    def replace(start: Method) -> Method:
+        @wraps(start)
+        def new(process: BaseProcess) -> Any:
+            if type(process).__module__.startswith("multiprocessing."):  # the workers of joblib need not import torch
+                vars(process).setdefault("grapevine_patches", []).append(_Inheritance(for_child))
+            return start(process)
+
+        return new
+
+    with patched(BaseProcess, "start", replace):
+        yield
+
+
+class _Inheritance:
+    """Applies patches in the process that unpickles it."""
+
+    def __init__(self, for_child: Callable[[], _Patches]) -> None:
+        self._for_child = for_child
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _inherit, (self._for_child(),)
+
+
+def _inherit(patches: _Patches) -> None:
+    _inherited_patches.enter_context(patches())
 
 
 class _Entropy:
     """Derives seeds from that of the run. Each calling function has its own sequence, so code that only one machine runs shifts no other
-    seeds. Each forked process has its own too, or the workers of a DataLoader would repeat their numbers in each epoch."""
+    seeds. Each child process has its own too, or the workers of a DataLoader would repeat their numbers in each epoch."""
 
-    def __init__(self, seed: int) -> None:
-        self._lineage = [seed, 0]  # then, for each process from the first to this one, the number of its forks
+    def __init__(self, lineage: list[int]) -> None:
+        self._lineage = [
+            *lineage,
+            0,
+        ]  # the seed, and for each process from the first to this one the number of its children
         self._counts: defaultdict[str, Iterator[int]] = defaultdict(count)
         if hasattr(os, "register_at_fork"):
-            os.register_at_fork(before=self._count_fork, after_in_child=lambda: self._lineage.append(0))
+            os.register_at_fork(before=self.new_child, after_in_child=lambda: self._lineage.append(0))
 
-    def _count_fork(self) -> None:
+    def new_child(self) -> list[int]:
+        """Count a child process, and return its lineage."""
         self._lineage[-1] += 1
+        return [*self._lineage]
 
     def bits(self, size: int) -> int:
         frame = _caller()
