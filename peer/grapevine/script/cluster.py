@@ -23,6 +23,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.messages import START, Fact
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
+from grapevine.script.devices.unsupported import unsupported_device, watching_devices
 from grapevine.script.file_access.journal import FileJournal
 from grapevine.script.file_access.listing_order import common_order, sorted_order
 from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
@@ -49,7 +50,7 @@ from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.scope import JoinScope
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import print_notice, print_warning
 from grapevine.training.devices import accelerators_of
 
 T = TypeVar("T")
@@ -93,6 +94,7 @@ class Cluster:
     ) -> None:
         self._scope = None if optimizers is None else JoinScope(models, optimizers)
         self.num_cores = 0
+        self.is_alone = False  # because of an unsupported device
         self.began_at = time.monotonic()  # of the command
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
@@ -117,6 +119,9 @@ class Cluster:
         """Take part from now on."""
         global _active
         request, _active = self._request, self
+        if device := unsupported_device(each for one in self._optimizers or () for each in parameters_of(one)):
+            self._train_alone(device)
+            return
         if request.is_gossip:  # its peers have no link to each other before the first step
             seed = int(request.options.get("seed", 0))
         else:
@@ -127,6 +132,7 @@ class Cluster:
         if self._scope is not None:
             self._patches.enter_context(self._scope.active())
         self._patches.enter_context(group_of_one())
+        self._patches.enter_context(watching_devices(self._train_alone))
         report = outside_compiler(ProgressReporter(self._daemon.send).after_step)
         self._patches.callback(register_optimizer_step_post_hook(report).remove)
         if request.has_own_data:
@@ -161,6 +167,20 @@ class Cluster:
         self._rewind_files(seed)
         if not self._number:
             self._patches.enter_context(self._files.active())
+
+    def _train_alone(self, device: torch.device) -> None:
+        """Leave the cluster and remove all patches, because of an unsupported device. After the training has begun, this process stays:
+        its weights may be those of a fast-forward, and forward passes on the device are replicated."""
+        if self.has_trained or os.getpid() != self._pid or _active is not self:
+            return
+        self.close(is_complete=False)
+        if self._number:
+            raise Needless(0)
+        unsaved = "" if self._request.checkpoint is None else " and without checkpoints"
+        print_warning(f"Grapevine does not support the device {device.type}, so the script trains alone{unsaved}")
+        self.is_alone, self._split = True, None
+        if self.num_cores and torch.get_num_threads() == self._num_threads:
+            torch.set_num_threads(self.num_cores)
 
     def _rewind_files(self, seed: int) -> None:
         """Keep a journal of the script's files. If this run already has one, show the files as they were at its start."""
@@ -230,7 +250,7 @@ class Cluster:
 
     def _connect(self) -> Exchanges:
         if self._exchanges is None:
-            exchanges = Exchanges(self._connection, self._daemon.join().peer, adopts=self._optimizers is not None)
+            exchanges = Exchanges(self._connection, self.peer, adopts=self._optimizers is not None)
             exchanges.gain.min_batch_norm, exchanges.on_reply, exchanges.on_behind = (
                 self._request.min_batch_norm,
                 self._see_reply,
@@ -355,7 +375,7 @@ class Cluster:
     @property
     def peer(self) -> int:
         """The number of this machine in the cluster."""
-        return self._daemon.join().peer
+        return 0 if self.is_alone else self._daemon.join().peer
 
     @property
     def is_connected(self) -> bool:

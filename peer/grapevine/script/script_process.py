@@ -284,7 +284,11 @@ def main() -> NoReturn:
         Path(unused).touch()
     if is_unused or (children is not None and children.has_trained):
         sys.exit(code)
-    if cluster is not None and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained)):
+    if (
+        cluster is not None
+        and not cluster.is_alone
+        and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained))
+    ):
         _summarize(cluster, words[0], place_of_model(written))
     sys.exit(code)
 

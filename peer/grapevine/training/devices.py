@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 
 import torch
 from torch import Tensor
@@ -30,6 +31,15 @@ def device_of_peer(name: str, peer: int) -> torch.device:
 
 def is_accelerator(device: torch.device) -> bool:
     return device.type not in ("cpu", "meta")
+
+
+@cache
+def is_supported(kind: str) -> bool:
+    """Return whether work on this type of device can be shared. Its backend must compute eagerly, and have the functions used here."""
+    if kind in ("cpu", "meta"):
+        return True
+    needed = "manual_seed", "get_rng_state", "set_rng_state", "synchronize"
+    return kind not in ("xla", "lazy") and all(hasattr(getattr(torch, kind, None), name) for name in needed)
 
 
 def accelerators_of(tensors: Iterable[Tensor]) -> list[torch.device]:
@@ -66,9 +76,9 @@ def synchronize(device: torch.device) -> None:
 
 
 def has_streams(device: torch.device) -> bool:
-    """Return whether a device can copy while it computes."""
-    backend = torch.get_device_module(device)
-    return device.type != "cpu" and all(hasattr(backend, name) for name in ("Stream", "Event", "current_stream"))
+    """Return whether a device can copy while it computes. The streams of MPS have another interface, and can't record events."""
+    backend = getattr(torch, device.type, None)
+    return has_pinned_memory(device) and all(hasattr(backend, name) for name in ("Stream", "Event", "current_stream"))
 
 
 def has_pinned_memory(device: torch.device) -> bool:

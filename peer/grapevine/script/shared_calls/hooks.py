@@ -57,7 +57,7 @@ from grapevine.system.torch_internals import (
     tree_leaves,
     tree_map_only,
 )
-from grapevine.training.devices import has_streams
+from grapevine.training.devices import has_streams, is_supported
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
 MAX_KINDS = 64
@@ -469,7 +469,10 @@ class Hooks:
 
 
 def _can_be_shared(module: nn.Module) -> bool:
-    return isinstance(next(module.parameters(), None), nn.Parameter) and not is_transformed()
+    first = next(module.parameters(), None)
+    return (
+        isinstance(first, nn.Parameter) and (first.is_cpu or is_supported(first.device.type)) and not is_transformed()
+    )
 
 
 def _pattern(arguments: Tree) -> tuple[object, ...]:
