@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import multiprocessing
 import os
 import shutil
 import sys
@@ -29,6 +30,9 @@ hypothesis.settings.register_profile("any machine", deadline=None)
 hypothesis.settings.load_profile("any machine")
 
 forks.preload()
+# With the default of Python 3.14, a DataLoader would start a fork server without torch, which all later tests would use.
+if sys.platform == "linux":
+    multiprocessing.set_start_method("fork", force=True)
 
 pytest_plugins = ["tests.skips"]
 

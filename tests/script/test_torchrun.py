@@ -136,7 +136,7 @@ class TestProcesses:
 def test_which_errors_get_the_hint(lines: str, expected: bool, tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text(f"import os, sys, torch\n{lines}\n")
     with pytest.raises((Exception, SystemExit)) as raised:
-        runpy.run_path(str(script))
+        runpy.run_path(str(script), run_name="__main__")
     assert needs_torchrun(raised.value) is expected
 
 

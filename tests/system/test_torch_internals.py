@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from runpy import run_path
+from typing import Any
 
 import pytest
 import torch
@@ -78,7 +79,40 @@ def test_the_search_finds(source: str) -> None:
 
 def test_the_named_versions_are_the_tested_ones() -> None:
     assert f'"torch>={OLDEST}"' in (ROOT / "pyproject.toml").read_text()
-    assert f"\ntorch=={NEWEST}." in (ROOT / "constraints.txt").read_text()
+    assert f"torch {OLDEST} to {NEWEST}" in (ROOT / "docs/getting-started.md").read_text()
+
+
+def older_torch(monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[str, Any]:
+    """Return the contents of the module for a torch that lacks these names."""
+    for name in names:
+        monkeypatch.delattr(name, raising=False)
+    return run_path(str(MODULE))
+
+
+def test_the_users_of_a_storage_are_counted_without_the_function_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    count = older_torch(monkeypatch, "torch._C._storage_Use_Count")["storage_use_count"]
+    tensor = torch.zeros(4)
+    memory = torch_internals.storage_id(tensor.untyped_storage())
+    alone, views = count(memory), [tensor[1:], tensor.detach()]
+    assert count(memory) == torch_internals.storage_use_count(memory) == alone + 2
+    views.clear()
+    assert count(memory) == alone
+
+
+def test_hooks_for_saved_tensors_are_found_without_the_function_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    hooks = older_torch(monkeypatch, "torch._C._autograd._top_saved_tensors_default_hooks")["saved_tensors_hooks"]
+    for _ in range(2):  # the search must leave hooks enabled
+        assert hooks(True) is None
+        with torch.autograd.graph.save_on_cpu():
+            assert hooks(True) is not None
+
+
+def test_torchscript_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
+    names = "_builtins._get_builtin_table", "is_tracing", "ScriptModule"
+    found = older_torch(monkeypatch, *(f"torch.jit.{name}" for name in names))
+    assert found["script_operators"]() == {}
+    assert not found["is_tracing"]()
+    assert not isinstance(torch.nn.Identity(), found["SCRIPT_MODULE"])
 
 
 def test_an_attribute_of_instances_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,10 +135,10 @@ def test_the_check_neither_loads_the_compiler_nor_draws_random_numbers() -> None
 @pytest.mark.parametrize(
     ("words", "name"),
     [
-        ("-m grapevine run --local 2 train.py", "torch._C._storage_Use_Count"),
+        ("-m grapevine run --local 2 train.py", "torch._C._current_graph_task_id"),
         ("-m grapevine run train.py", "torch._dynamo.callback_handler"),
-        ("-m grapevine up --peers 2 --max-rounds 1", "torch._C._storage_Use_Count"),
-        ("loop.py", "torch._C._storage_Use_Count"),
+        ("-m grapevine up --peers 2 --max-rounds 1", "torch._C._current_graph_task_id"),
+        ("loop.py", "torch._C._current_graph_task_id"),
     ],
 )
 def test_a_missing_name_gives_one_sentence(words: str, name: str, tmp_path: Path) -> None:
@@ -123,4 +157,4 @@ def test_a_missing_name_gives_one_sentence(words: str, name: str, tmp_path: Path
     )
     assert done.returncode == ExitCode.CONFIG, done.stderr
     assert "Traceback" not in done.stderr
-    assert len(re.findall(f"lacks {name}.*tested versions, torch {OLDEST} or {NEWEST}", done.stderr)) == 1
+    assert len(re.findall(f"lacks {name}.*tested versions, torch {OLDEST} to {NEWEST}", done.stderr)) == 1

@@ -9,6 +9,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from importlib import import_module
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -51,7 +52,9 @@ def test_grpc_knows_all_options() -> None:
     names = re.findall(r'\("(grpc\.[\w.]+)"', Path(grpc_channel.__file__).read_text())
     library = Path(str(import_module("grpc._cython.cygrpc").__file__)).read_bytes()
     assert len(names) > 20
-    assert [name for name in names if name.encode() not in library] == []
+    unknown = {name for name in names if name.encode() not in library}
+    is_old = tuple(map(int, version("grpcio").split(".")[:2])) < (1, 84)  # these only keep more memory
+    assert unknown <= ({"grpc.experimental.tcp_max_read_buffer_size"} if is_old else set())
 
 
 async def test_the_system_closes_no_connection_for_a_stall_of_two_seconds(observed: tuple[GrpcTransport, str]) -> None:

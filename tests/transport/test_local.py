@@ -40,6 +40,8 @@ from grapevine.transport.message_stream import SlowNetwork, StreamClosed
 from .proxy import Proxy
 from .rig import KEYRING, PATIENCE_SECONDS, Member, Recorder, Rig, StubService, identity, loss_reasons
 
+pytestmark = pytest.mark.skipif(not local.CAN_SHARE, reason="this Python has no memfd_create, as in conda")
+
 K = ExchangeKey
 CLONE_NEWNET = 0x40000000
 Pair = tuple[LocalConnection, LocalConnection]

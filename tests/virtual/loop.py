@@ -73,8 +73,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return _Future(next(self._numbers), loop=self)
 
-    def create_task(self, coro: Any, *, name: Any = None, context: Context | None = None) -> asyncio.Task[Any]:
-        task = _Task(next(self._numbers), coro, loop=self, name=name, context=context)
+    def create_task(self, coro: Any, *, context: Context | None = None, **options: Any) -> asyncio.Task[Any]:
+        task = _Task(next(self._numbers), coro, loop=self, context=context, **options)
         process = _process.get() if context is None else context.get(_process)
         if process is not None:
             process.tasks[task] = None

@@ -7,6 +7,7 @@ Python call.
 
 from __future__ import annotations
 
+import ctypes
 import pkgutil
 import sys
 from collections.abc import Callable, Sequence
@@ -22,15 +23,15 @@ from torch import Tensor, nn
 
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 
-#: The oldest version is that of pyproject.toml, and the newest is that of constraints.txt.
-OLDEST, NEWEST = "2.8", "2.13"
+#: The versions that `make test-versions` has passed with. The oldest is that of pyproject.toml.
+OLDEST, NEWEST = "2.6", "2.16"
 
 
 def _missing(path: str) -> UntestedTorch:
     return UntestedTorch(
         ExitCode.CONFIG,
         f"torch {torch.__version__} lacks {path.replace(':', '.')}, which Grapevine needs; "
-        f"install one of the tested versions, torch {OLDEST} or {NEWEST}",
+        f"install one of the tested versions, torch {OLDEST} to {NEWEST}",
     )
 
 
@@ -40,6 +41,14 @@ def _find(path: str) -> Any:
         return pkgutil.resolve_name(path)
     except (ImportError, AttributeError):
         raise _missing(path) from None
+
+
+def _find_or(path: str, replacement: Callable[[], Any]) -> Any:
+    """Return the object at a path that some supported versions lack, or else the result of `replacement`."""
+    try:
+        return _find(path)
+    except UntestedTorch:
+        return replacement()
 
 
 def _member(path: str) -> str:
@@ -69,8 +78,26 @@ gradient_hooks_of: Final[Callable[[Tensor], tuple[Any, ...]]] = attrgetter(
 )
 has_storage: Final[Callable[[Tensor], bool]] = _find("torch:_C._has_storage")
 storage_id: Final[Callable[[torch.UntypedStorage], int]] = attrgetter(_member("torch:UntypedStorage._cdata"))
+_USE_COUNT: Final = "torch:_C._storage_Use_Count"
+
+
+def _use_count_from_memory() -> Callable[[int], int]:
+    """Before torch 2.8, only the CUDA builds export the count. In these versions, it follows the pointer to a storage's virtual table."""
+
+    def use_count(storage: int) -> int:
+        return ctypes.c_uint32.from_address(storage + ctypes.sizeof(ctypes.c_void_p)).value
+
+    tensors = [torch.zeros(1, device="cpu")]
+    storage = tensors[0].untyped_storage()
+    before = use_count(storage_id(storage))
+    tensors.append(tensors[0][:])
+    if use_count(storage_id(storage)) != before + 1:
+        raise _missing(_USE_COUNT)
+    return use_count
+
+
 #: Gets a `storage_id`.
-storage_use_count: Final[Callable[[int], int]] = _find("torch:_C._storage_Use_Count")
+storage_use_count: Final[Callable[[int], int]] = _find_or(_USE_COUNT, _use_count_from_memory)
 #: Returns views of a vector in the shapes of the tensors.
 views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = _find(
     "torch._utils:_unflatten_dense_tensors"
@@ -83,8 +110,11 @@ is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
 )
 #: Inside this context, torch does not call the `__torch_function__` of subclasses.
 as_plain_tensors: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C.DisableTorchFunctionSubclass")
-#: Returns the operators that TorchScript uses for functions, by the ids of these.
-script_operators: Final[Callable[[], dict[int, str]]] = _find("torch.jit._builtins:_get_builtin_table")
+#: Returns the operators that TorchScript uses for functions, by the ids of these. torch is removing TorchScript.
+script_operators: Final[Callable[[], dict[int, str]]] = _find_or("torch.jit._builtins:_get_builtin_table", lambda: dict)
+is_tracing: Final[Callable[[], bool]] = _find_or("torch.jit:is_tracing", lambda: bool)
+#: For `isinstance`.
+SCRIPT_MODULE: Final[type | tuple[()]] = _find_or("torch.jit:ScriptModule", tuple)
 
 # random numbers
 
@@ -121,8 +151,21 @@ backward_pass_id: Final[Callable[[], int]] = _find("torch:_C._current_graph_task
 backward_keeps_graph: Final[Callable[[], bool]] = _find("torch:_C._autograd._get_current_graph_task_keep_graph")
 #: Returns False inside `autograd.grad`, and inside `backward` with `inputs`.
 backward_reaches_all_leaves: Final[Callable[[], bool]] = _find("torch:autograd._is_checkpoint_valid")
-#: Returns the innermost hooks, or None. Its argument says whether they also count while the compiler traces.
-saved_tensors_hooks: Final[Callable[[bool], object]] = _find("torch:_C._autograd._top_saved_tensors_default_hooks")
+
+
+def _probe_saved_tensors_hooks(_: bool) -> object:
+    """Before torch 2.8, hooks only show in that they can't be disabled."""
+    try:
+        with torch.autograd.graph.disable_saved_tensors_hooks("Grapevine looks for hooks"):
+            return None
+    except RuntimeError:
+        return True
+
+
+#: Returns None unless hooks for saved tensors are active. Its argument says whether they also count while the compiler traces.
+saved_tensors_hooks: Final[Callable[[bool], object]] = _find_or(
+    "torch:_C._autograd._top_saved_tensors_default_hooks", lambda: _probe_saved_tensors_hooks
+)
 #: The function behind `backward` and `autograd.grad`. It gets the roots, their gradients, retain_graph, create_graph and the inputs.
 RUN_BACKWARD: Final = _member("torch.autograd:_engine_run_backward")
 next_node_number: Final[Callable[[], int]] = _find("torch:_C._autograd._get_sequence_nr")
@@ -286,7 +329,10 @@ class Compiler(NamedTuple):
 def load_compiler() -> Compiler:
     """Import torch's compiler. Raises UntestedTorch."""
     _find(f"{_COMPILER}:callback_handler.start_callbacks")
-    _find(f"{_COMPILER}:config.nontraceable_tensor_subclasses")
+    # Older compilers trace only the classes that a script has listed.
+    classes = f"{_COMPILER}:config.nontraceable_tensor_subclasses"
+    is_opt_in = _find_or(classes, lambda: None) is None
+    _find(f"{_COMPILER}:config.traceable_tensor_subclasses" if is_opt_in else classes)
     _field(f"{_COMPILER}:OptimizedModule.{ORIGINAL_MODULE}")
     if not hasattr(_find("torch.compiler:disable")(lambda: None), NOT_INLINED):
         raise _missing(NOT_INLINED)
@@ -294,7 +340,7 @@ def load_compiler() -> Compiler:
     return Compiler(
         lambda: module.callback_handler.start_callbacks,
         _find(f"{_COMPILER}:callback_handler.register_start_callback"),
-        lambda: module.config.nontraceable_tensor_subclasses,
+        set if is_opt_in else lambda: module.config.nontraceable_tensor_subclasses,
     )
 
 

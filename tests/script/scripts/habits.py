@@ -762,9 +762,11 @@ def hook_that_the_first_call_installs():
     return train(Around(forward))
 
 
-@habit(shares=False)
-def compiled_with_torchscript():
-    return train(net(torch.jit.script(nn.Linear(16, 16))))
+if hasattr(torch.jit, "script"):
+
+    @habit(shares=False)
+    def compiled_with_torchscript():
+        return train(net(torch.jit.script(nn.Linear(16, 16))))
 
 
 @habit(shares=False)

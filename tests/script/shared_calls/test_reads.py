@@ -56,13 +56,14 @@ def test_a_checksum_decides_about_values_that_the_log_lacks(monkeypatch: pytest.
             replayed(read, RIGHT * (RIGHT != 30))
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_torchscript_knows_the_replaced_functions() -> None:
     def is_symmetric(x: Tensor) -> bool:
         return torch.equal(x, x.flip(0)) or torch.allclose(x, x.flip(0))
 
     with seen_reads(lambda: None):
-        scripted = torch.jit.script(is_symmetric)
+        scripted = vars(torch.jit)["script"](is_symmetric)
     assert [scripted(RIGHT), scripted(torch.ones(3))] == [False, True]
 
 

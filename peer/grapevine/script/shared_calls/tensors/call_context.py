@@ -15,6 +15,7 @@ from grapevine.system.torch_internals import (
     backward_pass_id,
     gradient_hooks_of,
     hooks_of,
+    is_tracing,
     num_dispatch_modes,
     own_buffers,
     saved_tensors_hooks,
@@ -70,7 +71,7 @@ def is_transformed() -> bool:
         backward_pass_id() >= 0
         or transform_level() is not None
         or num_dispatch_modes()
-        or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+        or is_tracing()
         or (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call]
         or saved_tensors_hooks(True) is not None
     )

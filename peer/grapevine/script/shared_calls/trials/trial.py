@@ -27,6 +27,7 @@ from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.trees import Tree
 from grapevine.script.shared_calls.trials.comparison import Comparison
 from grapevine.script.shared_calls.trials.sandbox import How, Run, Sandbox
+from grapevine.system.torch_internals import SCRIPT_MODULE
 
 
 class Trial:
@@ -43,7 +44,7 @@ class Trial:
         sandbox, found = self._sandbox, list[Recipe]()
         if has_hooks(sandbox.layers, sandbox.parameters):
             return Recipe(HOOKS)
-        if any(isinstance(layer, torch.jit.ScriptModule) for layer in sandbox.layers):
+        if any(isinstance(layer, SCRIPT_MODULE) for layer in sandbox.layers):
             return Recipe(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
             for cuts, size in self._candidates(before):
