@@ -19,8 +19,9 @@ lint: $(VENV)/test-ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
+# The `type: ignore` comments fit the torch of constraints.txt, which does not exist for Python 3.15.
 types: $(VENV)/test-ready
-	$(BIN)/mypy
+	$(BIN)/mypy $$($(BIN)/python -c 'import sys; print("--no-warn-unused-ignores" * (sys.version_info >= (3, 15)))')
 
 contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
@@ -152,14 +153,41 @@ test-gpu: $(VENV)/test-ready
 	TEST_DEVICE=accelerator $(BIN)/pytest -n 0 -m "" tests/devices
 	$(BIN)/python bench/devices.py --accelerator
 
-# the tests of scripts with the oldest torch that pyproject.toml names, in an environment of its own.
-# PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu avoids the several GB of the CUDA build
-OLDEST := build/oldest-torch
-.PHONY: test-oldest-torch
-test-oldest-torch: $(OLDEST)/ready
-	$(OLDEST)/bin/python -m pytest -n 2 tests/script
+# The tests that depend on versions, in two environments: Python 3.11 with the lowest versions that pyproject.toml allows, and the newest
+# Python with the newest torch that is tested. uv installs them, and downloads a Python that is not on the PATH.
+# VERSIONS=newest selects one. SHORT=1 runs only the tests that CI runs. UV_TORCH_BACKEND=cpu avoids the several GB of the CUDA build
+VERSIONS ?= oldest newest
+# frames, bytecode, pathlib, start methods, private names of torch, and one script that resumes
+SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_reads or test_folders or pruned_by or test_seeds \
+  or without_the_function_of_torch or resumed_script_decides
+# all quick tests, and each engine with real processes
+MORE_TESTS := not (slow or processes) or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
+  or two_training_loops or two_copies_share_the_batches or trains_alone_with_one or traceback_of_python or test_divided
+VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security transport)) tests/script tests/system \
+  -k '$(SHORT_TESTS)$(if $(SHORT),, or $(MORE_TESTS))'
+# old packages use what their newest dependencies deprecate
+FOR_oldest := -W ignore::DeprecationWarning
+UV := build/uv/bin/uv --quiet --cache-dir build/uv/cache
+NEWEST_TORCH = $(shell sed -n 's/^OLDEST, NEWEST = .*"\(.*\)"$$/\1/p' peer/grapevine/system/torch_internals.py)
+.PHONY: test-versions
+test-versions build/newest/ready: export PYTHONDONTWRITEBYTECODE =
+test-versions: $(VERSIONS:%=build/%/ready)
+	failed=0; $(foreach each,$(VERSIONS),TEST_SKIPS= build/$(each)/bin/pytest -n 2 $(FOR_$(each)) $(VERSIONED) || failed=1;) exit $$failed
 
-$(OLDEST)/ready: pyproject.toml
-	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python -m pip install --quiet --no-compile -e '.[dev]' "torch==$$(sed -n 's/^ *"torch>=\(.*\)",$$/\1/p' $<).*"
+build/uv/ready:
+	$(PYTHON) -m venv build/uv
+	build/uv/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
+	touch $@
+
+build/oldest/ready: pyproject.toml | build/uv/ready
+	$(UV) venv --clear --python 3.11 $(@D)
+	$(UV) pip install --python $(@D) --resolution lowest-direct -e .
+	$(UV) pip install --python $(@D) -e '.[tests]'
+	touch $@
+
+# The import compiles torch once, instead of in each worker of pytest.
+build/newest/ready: pyproject.toml constraints.txt | build/uv/ready
+	$(UV) venv --clear --python 3.15 $(@D)
+	$(UV) pip install --python $(@D) -c constraints.txt -e '.[tests]' 'torch==$(NEWEST_TORCH).*'
+	$(@D)/bin/python -c 'import grapevine.script.cluster, torch._dynamo'
 	touch $@

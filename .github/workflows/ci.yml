@@ -33,5 +33,5 @@ jobs:
           docker run --rm --privileged --init --shm-size 4g \
             --volume "$GITHUB_WORKSPACE:/checkout:ro" \
             --volume "$RUNNER_TEMP/tools/bin/actionlint:/usr/local/bin/actionlint:ro" \
-            --env CI --env PIP_NO_CACHE_DIR=1 --env PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu \
+            --env CI --env PIP_NO_CACHE_DIR=1 --env PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu --env UV_TORCH_BACKEND=cpu \
             python:3.11-bookworm sh -c 'cp -r /checkout /srv/clone && /srv/clone/.ci/run ${{ github.event_name == 'schedule' && '--all' || '' }}'
