@@ -211,6 +211,15 @@ def _hold(path: str, cluster: Cluster | None) -> None:
                 time.sleep(0.05)
 
 
+def _code_after_signals() -> int:
+    """Return the exit code of a script that has ended normally. It is not 0 if a signal has asked the script to stop."""
+    if not stop_signals.received:
+        return 0
+    code = 128 + (sign := max(stop_signals.received))
+    print_notice(f"the script was stopped by {sign.name}, so its exit code is {code} instead of 0")
+    return code
+
+
 def main() -> NoReturn:
     """Run the script, and exit like it."""
     number, request, kind, *words = sys.argv[1:]
@@ -282,9 +291,7 @@ def main() -> NoReturn:
             except ClusterError as error:
                 print_notice(str(error))
                 code = error.code
-    if not code and stop_signals.received:
-        code = 128 + (sign := max(stop_signals.received))
-        print_notice(f"the script was stopped by {sign.name}, so its exit code is {code} instead of 0")
+    code = code or _code_after_signals()
     report()
     if unused and is_unused:
         Path(unused).touch()

@@ -120,15 +120,8 @@ async def _run_workers(
         stack.callback(listener.close)
         # This process deletes the files, because a worker can't do so after SIGTERM.
         files = stack.enter_context(temporary_folder())
-        shared = {
-            # else the words in a set have another order in each process, and scripts number their classes in this order
-            "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
-            DAEMON: listener.variable,
-            FILES: files,
-            LAUNCHED: str(LAUNCHED_AT),
-        }
         inputs = open_inputs(request.num_loops, stack, is_shown=log_dir is None)
-        shared |= {INPUT: str(Path(files, "input"))} if inputs.is_recorded else {}
+        shared = _common_variables(listener, files, records_input=inputs.is_recorded)
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
@@ -185,6 +178,18 @@ async def _run_workers(
             code = ExitCode.INCOMPLETE
     drop_site_seed(request, code)
     return code if code >= 0 else 128 - code
+
+
+def _common_variables(listener: ScriptListener, files: str, *, records_input: bool) -> dict[str, str]:
+    """Return the environment variables that all workers get."""
+    return {
+        # else the words in a set have another order in each process, and scripts number their classes in this order
+        "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
+        DAEMON: listener.variable,
+        FILES: files,
+        LAUNCHED: str(LAUNCHED_AT),
+        **({INPUT: str(Path(files, "input"))} if records_input else {}),
+    }
 
 
 def _after_first(
