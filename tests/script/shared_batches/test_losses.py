@@ -54,6 +54,7 @@ LOSSES: dict[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
     "mean by a factor": lambda o, t, w: 1 / (2 * len(o)) * (o - t).square().sum(),
     "means times the batch size": lambda o, t, w: (0.05 * mse_loss(o, t) + o.abs().mean()) * len(o),
     "vector of means times the batch size": lambda o, t, w: (means(o, t) * len(o)).sum(),
+    "means weighted by their sizes": lambda o, t, w: (mse_loss(o, t) * len(o) + o.mean() * len(o)) / (2 * len(o)),
     "mean times the size of one shard": lambda o, t, w: mse_loss(o, t) * FIRST_PART,
     "mean by weights": lambda o, t, w: ((o - t).square() * torch.full_like(t, 1 / len(t))).sum(),
     "mean over the second dimension": lambda o, t, w: (o - t).T.square().sum(0).mean(),

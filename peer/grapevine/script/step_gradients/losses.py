@@ -114,8 +114,9 @@ class Losses:
         self._sums: dict[
             tuple[int, int, int], _Sum
         ] = {}  # by the optimizer, the number of terms, and the position among them
-        # For each optimizer, up to two batch sizes by which the script has multiplied its loss.
-        self._multiplied_by: dict[int, set[float]] = {}
+        # For each optimizer, the last batch size by which the script has multiplied its loss, and the divisors of the terms then.
+        self._multiplied_by: dict[int, tuple[float, list[float]]] = {}
+        self._times_batch_size: set[int] = set()
         self._shapes: list[list[int]] | None = None  # in the last loss; None: the next backward pass reads them
         self._sizes: dict[float, list[list[int]]] = {}  # number of samples -> shapes
         self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
@@ -137,11 +138,17 @@ class Losses:
         return known, Weighting(density=sum(each if count is None else count for count in counts) / samples)
 
     def _is_times_batch_size(self, terms: list[Term], samples: float, optimizer: int) -> bool:
-        """Return whether the script multiplies its loss by the batch size. A constant can equal one size, so this needs two."""
-        sizes = self._multiplied_by.setdefault(optimizer, set())
-        if len(sizes) < 2 and all(samples in map(float, term.multipliers) for term in terms):
-            sizes.add(samples)
-        return len(sizes) == 2
+        """Return whether the script multiplies its loss by the batch size. A constant can equal one size, so this needs two.
+
+        The divisors must be the same at both sizes, because `(mean * n) / n` is a mean."""
+        is_known = optimizer in self._times_batch_size
+        if not is_known and all(samples in map(float, term.multipliers) for term in terms):
+            divisors = [float(term.divisor) for term in terms]
+            earlier_samples, earlier_divisors = self._multiplied_by.get(optimizer, (samples, divisors))
+            self._multiplied_by[optimizer] = samples, divisors
+            if earlier_samples != samples and earlier_divisors == divisors:
+                self._times_batch_size.add(optimizer)
+        return optimizer in self._times_batch_size
 
     def _count(self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool) -> float | None:
         """Return over how many values a loss is a mean. Return None if it is a sum."""
