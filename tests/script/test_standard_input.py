@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from grapevine.channel.variables import INPUT_ENDED
-from grapevine.launch.local.inputs import open_inputs
+from grapevine.launch.local.inputs import mark_input, open_inputs
 from grapevine.script import standard_input
 from grapevine.script.standard_input import BLOCK_BYTES, Recorder, Replayer, common_input
 from tests.script.machines import Start
@@ -60,6 +61,34 @@ def test_a_pipe_reaches_each_worker(code: str, expected: object, tmp_path: Path)
                 assert eval(code) == expected
 
 
+def test_a_worker_does_not_wait_for_input_that_the_first_one_never_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(standard_input, "PATIENCE_SECONDS", 0.0)
+    replayer, recorder = Replayer(str(tmp_path), str(tmp_path / INPUT_ENDED)), Recorder(str(tmp_path))
+    assert replayer.read(9) == b""
+    reader, writer = os.pipe()
+    with redirected(reader), ThreadPoolExecutor() as threads:
+        first = threads.submit(recorder.read, 9)
+        while not (tmp_path / standard_input.READING).exists():
+            wait([first], 0.01)
+        second = threads.submit(replayer.read, 9)
+        wait([second], 0.1)
+        os.write(writer, b"late")
+        os.close(writer)
+        assert (first.result(), second.result()) == (b"late", b"late")
+
+
+def test_a_restarted_script_reads_a_file_again(tmp_path: Path) -> None:
+    (tmp_path / "input").write_text("header data")
+    with redirected(os.open(tmp_path / "input", os.O_RDONLY)):
+        os.read(0, 7)
+        rewind = mark_input()
+        os.read(0, 9)
+        rewind()
+        assert os.read(0, 9) == b"data"
+
+
 def test_a_terminal_reaches_each_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It can go on after Ctrl-D."""
     keyboard, terminal = os.openpty()
@@ -89,7 +118,7 @@ def test_only_the_newest_input_is_kept(tmp_path: Path, monkeypatch: pytest.Monke
     prompt, late = (Replayer(str(tmp_path), str(ended)) for _ in range(2))
     with redirected(pipe_with(b"abcdef")):
         assert all(recorder.read(1) == prompt.read(1) for _ in range(6))
-    assert sorted(os.listdir(tmp_path)) == ["4", "5", "oldest"]
+    assert sorted(os.listdir(tmp_path)) == ["4", "5", "oldest", "reading"]
     with pytest.raises(OSError, match="too far behind"):
         late.read(1)
     ended.touch()

@@ -23,6 +23,10 @@ from grapevine.script.patching import Method, patched
 MAX_BYTES: Final = 1 << 28
 BLOCK_BYTES: Final = 1 << 12
 POLL_SECONDS: Final = 0.02
+#: Another worker waits this long for the first one to begin a read. It may be the only one that reads, as after `select`.
+PATIENCE_SECONDS: Final = 30.0
+#: This file has the number of the chunk that the first worker has last begun to read.
+READING: Final = "reading"
 #: This file has the number of the oldest chunk that is left.
 OLDEST: Final = "oldest"
 PATHS: Final = (0, "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0")
@@ -66,6 +70,7 @@ class Recorder:
         self._num_bytes = 0
 
     def read(self, size: int) -> bytes:
+        self._announce()
         self._add(data := os.read(0, size))
         return data
 
@@ -73,6 +78,7 @@ class Recorder:
         """Call the built-in `input`. On a terminal, it bypasses `sys.stdin`."""
         if not _edits_lines():
             return ask(*prompt)
+        self._announce()
         try:
             line = ask(*prompt)
         except EOFError:
@@ -80,6 +86,10 @@ class Recorder:
             raise
         self._add(f"{line}\n".encode(sys.stdin.encoding, sys.stdin.errors or "strict"))
         return line
+
+    def _announce(self) -> None:
+        with suppress(OSError):
+            self._write(READING, b"%d" % self._num_chunks)
 
     def _add(self, data: bytes) -> None:
         number = self._num_chunks
@@ -108,9 +118,10 @@ class Replayer:
         self._folder, self._ended = folder, ended
         self._number = 0  # of the next chunk
         self._rest = b""
+        self._missed = -1  # the chunk for which this worker has waited in vain
 
     def read(self, size: int) -> bytes:
-        """Wait until the first worker has read more, or has ended. Raises OSError if the chunk is already deleted."""
+        """Wait until the first worker has read more, or has ended, or does not read. Raises OSError if the chunk is already deleted."""
         data = self._rest or self._next_chunk()
         self._rest = data[size:]
         return data[:size]
@@ -124,6 +135,7 @@ class Replayer:
         return line.removesuffix("\n")
 
     def _next_chunk(self) -> bytes:
+        deadline = time.monotonic() + (0.0 if self._missed == self._number else PATIENCE_SECONDS)
         while True:
             has_ended = _content(self._ended) is not None
             if (data := _content(os.path.join(self._folder, str(self._number)))) is not None:
@@ -131,7 +143,9 @@ class Replayer:
                 return data
             if self._number < int(_content(os.path.join(self._folder, OLDEST)) or 0):
                 raise OSError(TOO_LATE)
-            if has_ended:
+            is_reading = int(_content(os.path.join(self._folder, READING)) or -1) >= self._number
+            if has_ended or (not is_reading and time.monotonic() >= deadline):
+                self._missed = self._number
                 return b""
             time.sleep(POLL_SECONDS)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import NamedTuple
 
 
@@ -33,6 +35,13 @@ def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool) -> Worker
             pass
     is_null = os.name != "nt" and os.path.samestat(os.fstat(0), os.stat(os.devnull))
     return WorkerInputs([0, *nothing], num_workers > 1 and not is_null)
+
+
+def mark_input() -> Callable[[], object]:
+    """Return a function that moves the standard input back to its present position. It has no effect on a pipe or a terminal."""
+    if not stat.S_ISREG(os.fstat(0).st_mode):
+        return lambda: None
+    return partial(os.lseek, 0, os.lseek(0, 0, os.SEEK_CUR), os.SEEK_SET)
 
 
 def _reopen(stack: ExitStack) -> int:

@@ -35,7 +35,7 @@ from grapevine.channel.variables import (
 )
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
-from grapevine.launch.local.inputs import open_inputs
+from grapevine.launch.local.inputs import mark_input, open_inputs
 from grapevine.launch.local.resuming import drop_site_seed, with_site_seed
 from grapevine.launch.local.terminals import hidden_terminal
 from grapevine.launch.local.torchrun import torchrun_variables
@@ -92,10 +92,12 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     With private data, a missing site or the failure of any other worker gives `ExitCode.INCOMPLETE`.
     request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
     If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
+    rewind_input = mark_input()
     while isinstance(end := await _run_workers(request, words, is_module=is_module, log_dir=log_dir), Reload):
         print_notice(RESTART_WITHOUT_SKIPPING if request.splits_loader else RESTART_WITH_LOADING)
         loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
         request = request._replace(reloads={**request.reloads, loader: end.reason})
+        rewind_input()
     return end
 
 
