@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import grapevine
-from grapevine.protocols.shared_calls.facts import NUM_TRANSIENT, TRANSIENT, Facts
+from grapevine.protocols.shared_calls.facts import NUM_TRANSIENT, TRANSIENT, Facts, add_downtime
 from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
 from grapevine.script.shared_calls import clock
 from grapevine.script.shared_calls.clock import CommonClock
@@ -123,6 +123,20 @@ def test_a_resumed_run_continues_the_logged_clock(monkeypatch: pytest.MonkeyPatc
     assert resumed[3] != first[3]
 
 
+def test_after_each_resume_the_clock_fits_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    facts, wall, day, delay = Facts(), time.time, 86400, [0]
+    monkeypatch.setattr(time, "time", lambda: wall() + delay[0])
+    for _ in range(3):
+        hooks = Hooks(lambda: Logging({}), Group())
+        common = CommonClock(hooks, lambda key, data, known=facts: known.decide(Fact(key, False, data)).data)  # type: ignore[misc]
+        with hooks.active():
+            assert common.read(sys._getframe()) == pytest.approx(wall() + delay[0], abs=day / 2)
+        saved, facts = add_downtime([*facts], day), Facts()
+        for fact in saved:
+            facts.decide(fact)
+        delay[0] += day
+
+
 def test_a_timeout_does_not_shrink_on_a_peer_that_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     facts, delay = Facts(), [0.0]
     monkeypatch.setattr(clock, "_monotonic", lambda real=time.monotonic: real() + delay[0])
@@ -148,7 +162,7 @@ def test_a_loop_that_waits_sends_few_messages() -> None:
         holder: Any = type("Holder", (), {"now": pickle.loads(pickle.dumps(time.time))})
         assert holder().now()
     exchanges.link.close()
-    assert len(set(keys)) == len(keys) == 16
+    assert len(set(keys)) == len(keys) == 1 + 16  # the downtime and the first readings
 
 
 def test_a_peer_whose_partners_are_idle_only_logs_its_readings(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from grapevine.checkpoints.log_files import LogWriter, read_records
 from grapevine.daemon.script_saving import ScriptSaver
 from grapevine.daemon.shared_calls.log_store import ADVICE
 from grapevine.options.request import ClusterRequest
+from grapevine.protocols.shared_calls.facts import add_downtime
 from grapevine.protocols.shared_calls.log import Log
 from grapevine.protocols.shared_calls.member import Member, Saved
 from grapevine.protocols.shared_calls.messages import Fact, Position
@@ -49,6 +51,7 @@ class CallCheckpoints:
                 if self._log.forgotten:
                     raise OSError(errno.ENOSPC, f"its log does not fit into the temporary folder. {ADVICE}")
             file = await asyncio.to_thread(store, found.state)
+            facts = add_downtime(facts, time.time() - found.path.stat().st_mtime)
         except (OSError, ValueError) as error:
             raise ConfigError(f"--checkpoint: can't load {found.path}: {getattr(error, 'strerror', error)}") from None
         member.resume(facts, found.header.frontier, found.header.position, str(file))

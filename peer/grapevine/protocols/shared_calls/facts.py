@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import struct
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from grapevine.protocols.shared_calls.messages import Fact
@@ -14,6 +16,26 @@ FACT_BYTES: Final = 100
 #: Facts with this key or a larger one are short-lived, because the log gets their values too. Only the newest ones are kept.
 TRANSIENT: Final = 1 << 48
 NUM_TRANSIENT: Final = 256
+#: The key of the total time between the run's checkpoints and their resumptions.
+DOWNTIME: Final = 1 << 43
+_SECONDS: Final = struct.Struct("<d")
+
+
+def pack_seconds(seconds: float) -> bytes:
+    return _SECONDS.pack(seconds)
+
+
+def unpack_seconds(data: bytes, default: float) -> float:
+    """Return the time in a fact, or `default` if it is invalid."""
+    seconds: float = _SECONDS.unpack(data)[0] if len(data) == _SECONDS.size else default
+    return seconds if math.isfinite(seconds) else default
+
+
+def add_downtime(facts: Sequence[Fact], seconds: float) -> list[Fact]:
+    """Return the facts of a checkpoint that is resumed this many seconds after it was written."""
+    earlier = next((unpack_seconds(fact.data, 0.0) for fact in facts if fact.key == DOWNTIME), 0.0)
+    total = Fact(DOWNTIME, True, pack_seconds(earlier + max(seconds, 0.0)))
+    return [total, *(fact for fact in facts if fact.key != DOWNTIME)]
 
 
 class Facts:

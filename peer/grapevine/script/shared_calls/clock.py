@@ -7,7 +7,6 @@ logged like a value of a tensor (recovery/reads.py), for peers that replay the l
 from __future__ import annotations
 
 import math
-import struct
 import sys
 import time
 from collections import Counter
@@ -21,7 +20,7 @@ from typing import Final
 
 import torch
 
-from grapevine.protocols.shared_calls.facts import TRANSIENT
+from grapevine.protocols.shared_calls.facts import DOWNTIME, TRANSIENT, pack_seconds, unpack_seconds
 from grapevine.protocols.shared_calls.messages import Position
 from grapevine.script.patching import patched
 from grapevine.script.shared_calls.clock_sites import decides
@@ -36,12 +35,14 @@ BEFORE_TRAINING: Final = 1 << 44
 MAX_LINES: Final = 4096
 #: All readings are multiples of this fraction of a second. So the difference of two readings is exactly the same on all peers.
 TICK: Final = 2.0**-20
-_SECONDS: Final = struct.Struct("<d")
 _monotonic: Final = time.monotonic
 
 
 class CommonClock:
-    """Seconds since the epoch. It begins with the clock of one peer, and leaves out the time between a checkpoint and its resumption.
+    """Seconds since the epoch. It begins with the clock of one peer.
+
+    Facts and the log have times without the run's downtime, and the script gets them with all downtime so far. So after a resume, the
+    elapsed time continues at that of the checkpoint, and the clock still fits a deadline or a reading from another source.
 
     Args:
         agree: Returns the first value that any peer has proposed for a key.
@@ -53,6 +54,7 @@ class CommonClock:
         self._offset = self.local_offset  # from the monotonic clock to the common one
         self._largest_offset = -math.inf
         self._last = -math.inf
+        self._downtime: float | None = None  # known from the first common reading on
         self._position: Position = ()
         self._counts = Counter[str]()  # the readings of each line at this position
 
@@ -68,9 +70,16 @@ class CommonClock:
         """Return the common time for a line of the script.
 
         In other threads, in a forward pass and while data are loaded, the peers run different code. There it returns an estimate."""
+        seconds = self._read_without_downtime(caller)
+        return seconds + (self._downtime or 0.0)
+
+    def _read_without_downtime(self, caller: FrameType) -> float:
         hooks = self._hooks
         if not hooks.runs_script() or (key := read_key("clock", caller)) is None:
             return self._own_time()
+        if self._downtime is None:
+            self._downtime = _rounded(unpack_seconds(self._agree(DOWNTIME, pack_seconds(0.0)), 0.0))
+            self._offset -= self._downtime
         reads = hooks.current_reads()
         position = () if reads is None else hooks.parts[0].position[:2]
         if position != self._position:
@@ -97,10 +106,8 @@ class CommonClock:
 
     def _propose(self, first_key: int, key: str) -> float:
         digest = blake2b(repr((self._position, key, self._counts[key])).encode(), digest_size=5).digest()
-        own = _SECONDS.pack(self._own_time())
-        agreed = self._agree(first_key + int.from_bytes(digest), own)
-        seconds: float = _SECONDS.unpack(agreed if len(agreed) == len(own) else own)[0]
-        return seconds if math.isfinite(seconds) else self._own_time()
+        own = self._own_time()
+        return unpack_seconds(self._agree(first_key + int.from_bytes(digest), pack_seconds(own)), own)
 
 
 class _Replacement:
