@@ -36,8 +36,8 @@ OTHER_START: Final = (
     f"this script started with other weights than the run, perhaps from a checkpoint of its own. {OWN_COUNT}"
 )
 NO_METRICS: Final = (
-    "evaluations in the skipped steps print and log other results than in the run, because {}. The best score, the counters of "
-    "early stopping and the learning rate are taken from the run"
+    "evaluations in the skipped steps print and log other results than in the run, because {}. The learning rate and the numbers in "
+    "your own code are taken from the run, but of a framework only those whose names contain best, patience, bad or wait"
 )
 OTHER_TRAINING: Final = (
     "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
