@@ -179,3 +179,18 @@ def test_a_hook_on_a_result_gets_the_gradient_from_later_results() -> None:
             y.register_hook(lambda gradient: gradients.append(gradient.as_subclass(Tensor)))
             (y.sum() + z.sum()).backward()
     torch.testing.assert_close(gradients[1], gradients[0])
+
+
+def test_a_subclass_changes_the_number_of_a_kind_only_beside_a_plain_tensor() -> None:
+    """Checkpoints of version 0.2.0 have the numbers of plain tensors."""
+
+    def numbers(*classes: type[Tensor]) -> list[int]:
+        exchanges, model = Logging({}), nn.Linear(2, 2)
+        with Hooks(lambda: exchanges, Group()).active():
+            for each in classes:
+                model(torch.ones(ROWS, 2).as_subclass(each))
+        exchanges.link.close()
+        return [kind.number for kind in exchanges.gain.kinds]
+
+    assert numbers(Picture) == numbers(Tensor)
+    assert len({*numbers(Tensor, Picture)}) == 2

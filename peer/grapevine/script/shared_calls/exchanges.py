@@ -239,7 +239,8 @@ class Exchanges:
         """Return the first answer that any peer has proposed to this question before the next event. It waits only for the leader."""
         key = number_of(question, self._scopes[-1] if self._scopes else self.position[:2])
         with self.inside():
-            answers = self.ask("", self.position, Fact(key, False, bytes([proposal]))) if self.link.is_open else []
+            position = max(self.position, self.link.position)  # it must not go back before an all-reduce
+            answers = self.ask("", position, Fact(key, False, bytes([proposal]))) if self.link.is_open else []
         return next((any(each.data) for each in answers if isinstance(each, Fact)), proposal)
 
     def _request(self, position: Position) -> Ask:

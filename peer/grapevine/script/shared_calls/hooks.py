@@ -80,7 +80,7 @@ class Hooks:
         self.skipping: Skipping | None = None
         self._connect, self._group, self._network = connect, group, network
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
-        self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
+        self._kinds: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
         self._unread, self._replays = UnreadCalls(), Replays()
         self._admission = Admission()
         self._placeholders = Placeholders()
@@ -210,9 +210,9 @@ class Hooks:
             getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
         )
         key = module.training, is_training, arguments and _pattern(arguments)
-        if (
-            kind := self._kinds.get(id(module), {}).get(key) or self._new_kind(module, key, is_training=is_training)
-        ) is None:
+        subclasses = _subclasses(arguments)
+        kind = self._kinds.get(id(module), {}).get((key, subclasses))
+        if (kind := kind or self._new_kind(module, key, subclasses, is_training=is_training)) is None:
             return None
         exchanges, pending, forward = self.parts
         arguments = arguments and unwrapped(arguments)
@@ -228,7 +228,9 @@ class Hooks:
             work.run_due_trial(self._admission)
         return work
 
-    def _new_kind(self, owner: Any, key: object, *, is_training: bool, model: nn.Module | None = None) -> Kind | None:
+    def _new_kind(
+        self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
+    ) -> Kind | None:
         parameters = list((model or owner).parameters())
         if (
             any(is_lazy(each) or each.is_meta for each in parameters)
@@ -242,7 +244,9 @@ class Hooks:
         forward.modules.forget_dead()  # a script can create a loss module in each step
         forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
-        number = number_of(label, [tuple(each.shape) for each in parameters], key)
+        # Subclasses are part of the number only where they tell two kinds apart, because the numbers in older checkpoints lack them.
+        is_variant = any(other == key for other, _ in self._kinds.get(id(owner), ()))
+        number = number_of(label, [tuple(each.shape) for each in parameters], (key, subclasses) if is_variant else key)
         kind = Kind(number, label, exchanges.gain.steps)
         trained = [each for each in parameters if each.requires_grad and is_training]
         kind.is_first = not any(
@@ -250,7 +254,7 @@ class Hooks:
         )
         kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
         kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
-        self._kinds.setdefault(id(owner), {})[key] = kind
+        self._kinds.setdefault(id(owner), {})[key, subclasses] = kind
         exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
         return kind
 
@@ -481,7 +485,7 @@ class Hooks:
             if len(batches) < count and not trainer.accelerator.sync_gradients:
                 return torch.zeros((), device=trainer.args.device)
             del trainer.training_step
-            kind = self._kinds.get(id(trainer), {}).get("step")
+            kind = self._kinds.get(id(trainer), {}).get(("step", ()))
             if kind is None and ((scope := join_scope()) is None or scope.shares_call(model)):
                 kind = self._new_kind(trainer, "step", is_training=True, model=model)
             if kind is None or not self._is_outside():
@@ -515,5 +519,11 @@ def _pattern(arguments: Tree) -> tuple[object, ...]:
             pattern.append((leaf.dim(), str(leaf.dtype), fitting, leaf.requires_grad, leaf.is_leaf))
         else:
             pattern.append(leaf if isinstance(leaf, bool | None) else type(leaf).__name__)
-    pattern += [(place, each.signature(arguments.leaves[place])) for place, each in arguments.metadata.items()]
     return tuple(pattern)
+
+
+def _subclasses(arguments: Tree | None) -> tuple[object, ...]:
+    """Return the classes and attribute names of the arguments that are not plain tensors, with their places."""
+    if arguments is None:
+        return ()
+    return tuple((place, each.signature(arguments.leaves[place])) for place, each in arguments.metadata.items())
