@@ -97,6 +97,8 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
 
 def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
     """Print how many steps the machines have made, how fast they were, and where the model is."""
+    if cluster.is_alone:
+        return
     for sentence in cluster.summary() or [f"{script} ended without a step that machines could share"]:
         print_notice(sentence)
     if model is not None:
@@ -284,11 +286,7 @@ def main() -> NoReturn:
         Path(unused).touch()
     if is_unused or (children is not None and children.has_trained):
         sys.exit(code)
-    if (
-        cluster is not None
-        and not cluster.is_alone
-        and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained))
-    ):
+    if cluster is not None and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained)):
         _summarize(cluster, words[0], place_of_model(written))
     sys.exit(code)
 

@@ -200,7 +200,7 @@ def compiled_step():
 @habit()
 def compiled_loss_and_optimizer():
     model, figures = net(), []
-    optimizer, loss_of = sgd(model), torch.compile(F.cross_entropy, backend="aot_eager")
+    optimizer, loss_of = sgd(model), torch.compile(lambda *args: F.cross_entropy(*args), backend="aot_eager")
 
     @torch.compile(backend="aot_eager")
     def update():
