@@ -21,13 +21,17 @@ class Clock:
         self._now += 1e-7  # no duration is zero
         return self._now
 
+    def monotonic_ns(self) -> int:
+        return round(self.monotonic() * 1e9)
+
     def sleep(self, seconds: float) -> None:
         self._now += seconds
 
 
 def main() -> None:
     clock = Clock()
-    with patch.multiple(time, monotonic=clock.monotonic, sleep=clock.sleep), imagined() as cluster:
+    virtual_time = patch.multiple(time, monotonic=clock.monotonic, monotonic_ns=clock.monotonic_ns, sleep=clock.sleep)
+    with virtual_time, imagined() as cluster:
         train.main()
     seconds = cluster.gain._at_step["all"]
     print("divided", cluster.num_divided)
