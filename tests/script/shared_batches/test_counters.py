@@ -153,7 +153,7 @@ def test_unusual_objects_do_not_stop_the_search() -> None:
 
     def run(size: int) -> int:
         counters, total, frozen = Counters(), 0, Frozen(size=0)
-        unusual: list[object] = [numpy.timedelta64(0), numpy.longdouble(0)]
+        unusual: list[object] = [numpy.timedelta64(0, "s"), numpy.longdouble(0)]
         counters.observe()
         total, frozen = 100 * size, Frozen(size=100 * size)
         unusual = [numpy.timedelta64(size, "s"), numpy.longdouble(size), torch.nn.UninitializedParameter(), frozen]
