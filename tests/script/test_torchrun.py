@@ -62,8 +62,8 @@ class TestProcesses:
         [
             "plain accumulated unused static_copy",
             "plain_hook gathered zero_redundancy",
-            "compiled_inside",
-            "compiled_outside",
+            pytest.param("compiled_inside", marks=pytest.mark.scripts),
+            pytest.param("compiled_outside", marks=pytest.mark.scripts),
         ],
     )
     def test_two_processes_share_the_work_and_have_the_result_of_one(self, names: str, machine: Start) -> None:

@@ -118,7 +118,7 @@ def test_a_machine_gives_up_after_its_start_timeout(machine: Start, tmp_path: Pa
     assert "did not appear within 1 s" in start_site(machine, tmp_path, 0, words).finish(code=ExitCode.ABSENT)
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+@pytest.mark.parametrize("algorithm", [pytest.param("dpsgd", marks=RARE), "ring-all-reduce"])
 def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
     algorithm: str, machine: Start, grapevine: Grapevine, tmp_path: Path
 ) -> None:
