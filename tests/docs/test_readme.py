@@ -162,6 +162,7 @@ def test_every_option_in_the_documentation_exists() -> None:
     for source in (
         "bench/race.py",
         "bench/agreement.py",
+        "bench/goals.py",
         "bench/soak.py",
         "bench/support/tables.py",
         "examples/sites.py",
