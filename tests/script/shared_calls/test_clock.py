@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import grapevine
-from grapevine.protocols.shared_calls.facts import NUM_TRANSIENT, TRANSIENT, Facts, add_downtime
+from grapevine.protocols.shared_calls.facts import NUM_TRANSIENT, TRANSIENT, Facts, add_downtime, pack_seconds
 from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
 from grapevine.script.shared_calls import clock
 from grapevine.script.shared_calls.clock import CommonClock
@@ -178,6 +178,13 @@ def test_readings_do_not_fill_the_memory_for_facts() -> None:
     for key in (1, *range(TRANSIENT, TRANSIENT + 2 * NUM_TRANSIENT)):
         facts.decide(Fact(key, False, b"value"))
     assert [1 in facts, TRANSIENT in facts, len([*facts])] == [True, False, 1 + NUM_TRANSIENT]
+
+
+@pytest.mark.parametrize("data", [b"", pack_seconds(float("nan")), pack_seconds(1e308)])
+def test_an_invalid_time_from_a_peer_is_ignored(data: bytes) -> None:
+    hooks = Hooks(lambda: Logging({}), Group())
+    with hooks.active():
+        assert CommonClock(hooks, lambda *_: data).read(sys._getframe()) == pytest.approx(time.time(), abs=3600)
 
 
 def test_the_public_clock_works_without_a_cluster() -> None:

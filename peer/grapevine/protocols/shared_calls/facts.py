@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import struct
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
@@ -18,6 +17,8 @@ TRANSIENT: Final = 1 << 48
 NUM_TRANSIENT: Final = 256
 #: The key of the total time between the run's checkpoints and their resumptions.
 DOWNTIME: Final = 1 << 43
+#: A larger time from a peer is invalid, and would overflow when it is rounded.
+MAX_SECONDS: Final = 1e12
 _SECONDS: Final = struct.Struct("<d")
 
 
@@ -28,7 +29,7 @@ def pack_seconds(seconds: float) -> bytes:
 def unpack_seconds(data: bytes, default: float) -> float:
     """Return the time in a fact, or `default` if it is invalid."""
     seconds: float = _SECONDS.unpack(data)[0] if len(data) == _SECONDS.size else default
-    return seconds if math.isfinite(seconds) else default
+    return seconds if abs(seconds) < MAX_SECONDS else default
 
 
 def add_downtime(facts: Sequence[Fact], seconds: float) -> list[Fact]:

@@ -19,6 +19,7 @@ from zlib import crc32
 
 import numpy
 
+from grapevine.protocols.shared_calls.facts import MAX_SECONDS
 from grapevine.protocols.shared_calls.messages import Entry, join, split
 from grapevine.protocols.shared_calls.records import READS
 from grapevine.script.daemon_connection import ClusterError
@@ -103,7 +104,8 @@ class Reads:
         else:
             _, values = _unpack(exchanges.link.entry(exchanges.reads_position))
         with suppress(LookupError, ValueError):
-            return float(values[key][self._lines.get(key, _UNREAD).num_reads])
+            if abs(seconds := float(values[key][self._lines.get(key, _UNREAD).num_reads])) < MAX_SECONDS:
+                return seconds
         return None
 
     def _add(self, key: str, text: str) -> Line:
