@@ -84,7 +84,7 @@ def clock() -> float:
     """Return the seconds since the epoch, like `time.time()`. All peers get the same value at the same point of the script.
 
     Use it for decisions by elapsed time, such as a learning rate. Outside a cluster, with `--split loader` and with gossip, it returns the
-    time of this host."""
+    time of this host. After a resume, the values of different hosts can differ by a constant, so compare only differences."""
     return time.time() if _active is None else _active.clock.read(sys._getframe(1))
 
 

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 
-#: The versions that `make test-versions` has passed with. The oldest is that of pyproject.toml.
+#: The versions that `make test-versions` installs. The oldest is that of pyproject.toml.
 OLDEST, NEWEST = "2.6", "2.16"
 
 

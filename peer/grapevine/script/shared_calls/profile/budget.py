@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Checks may take this fraction of the elapsed time. With the 1 % of the planner's retries, all experiments take 3 %.
+#: Checks may take this fraction of the elapsed time. Experiments with sharding have their own budget (step_timer.py).
 FRACTION: Final = 0.02
 #: They may also take this many seconds, so that the checks of a small model need not wait.
 ALLOWANCE_SECONDS = 1.0
