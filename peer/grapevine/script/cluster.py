@@ -22,7 +22,7 @@ from grapevine.channel.reached import Reached
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.messages import START, Fact, Position
+from grapevine.protocols.shared_calls.messages import START
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
 from grapevine.script.devices.unsupported import unsupported_device, watching_devices
@@ -289,11 +289,7 @@ class Cluster:
         exchanges = self._connect()
         if os.getpid() != self._pid or not exchanges.is_outside():
             return value
-        position: Position = ()
-        if self.has_trained and self._split is None:
-            position = max(exchanges.position, exchanges.link.position)  # it must not go back before an all-reduce
-        answers = exchanges.ask("", position, Fact(key, False, value))
-        return next((each.data for each in answers if isinstance(each, Fact)), value)
+        return exchanges.propose(key, value, has_position=self.has_trained and self._split is None)
 
     def _agree_on_time(self, key: int, value: bytes) -> bytes:
         """Like `_agree`. A peer that has just joined first waits for the status of another one, or else it would decide alone."""

@@ -9,6 +9,7 @@ import pytest
 
 from grapevine.protocols.shared_calls.messages import Cost, Plan, Status, StepCost
 from grapevine.protocols.shared_calls.planning import History, make_plan
+from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.step_timer import Step, StepTimer, Way
 from tests.protocols.shared_calls.test_planning import COST, FAST
 
@@ -31,7 +32,7 @@ class Run:
     replicated: float = 1.1
     catching_up: float = 8.0
     costs: Mapping[int, Cost] = field(default_factory=lambda: {1: PAYING, 2: PAYING})
-    timer: StepTimer = field(default_factory=StepTimer)
+    timer: StepTimer = field(default_factory=lambda: StepTimer(TimeBudget(0.0)))
     ways: list[Way] = field(default_factory=list)
     plans: list[Plan] = field(default_factory=list)
 
@@ -113,7 +114,7 @@ def test_further_processes_keep_running_only_for_long_evaluations(
 
 
 def test_evaluations_and_checks_do_not_count_as_slow_steps() -> None:
-    timer = StepTimer()
+    timer = StepTimer(TimeBudget(0.0))
     for step in [Step("sharded", 1.0, 2.0)] * 4 + [
         Step("sharded", 9.0, 9.0, checks=5.0),
         Step("sharded", 9.0, 9.0, is_unusual=True),
@@ -123,7 +124,7 @@ def test_evaluations_and_checks_do_not_count_as_slow_steps() -> None:
 
 
 def test_one_slow_step_alone_does_not_make_sharding_pay() -> None:
-    timer = StepTimer()
+    timer = StepTimer(TimeBudget(0.0))
     for step in [Step("sharded", 1.2, 1.0)] * 4 + [Step("alone", 3.0, 3.0)] * 2:
         timer.add(step)
     assert timer.cost(has_company=True)[:2] == (1.0, 1.2)

@@ -18,7 +18,7 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import Division, Entry, Plan, Position, Shards, View, join
 from grapevine.script.shared_calls.exchanges import Exchanges, Sum
 from grapevine.script.shared_calls.hooks import Hooks
-from grapevine.script.shared_calls.profile.budget import CheckBudget
+from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.reduction.group import Group
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -44,7 +44,8 @@ class Imagined(Exchanges):
         super().__init__(connection, 0)
         self.link.view = View(Plan(_Teams()))
         self.gain.min_batch_norm = 16
-        self.budget = CheckBudget(time.monotonic(), math.inf)  # the load of the computer must not postpone a check
+        # The load of the computer must not postpone a check.
+        self.gain.timer.budget = TimeBudget(time.monotonic(), math.inf)
         self.num_divided = self.num_sums = 0
 
     @property

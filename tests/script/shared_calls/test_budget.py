@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.profile.budget import FRACTION, CheckBudget
+from grapevine.script.shared_calls.profile.budget import EXPERIMENT_SECONDS, FRACTION, TimeBudget
 from grapevine.script.shared_calls.profile.recipe import KEEPS, MIXES, UNCHECKED
 from tests.ports import free_address
 from tests.script.machines import Start
@@ -41,20 +41,44 @@ class Timed(nn.Linear):
 def on_a_budget() -> Iterator[Imagined]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(time, "monotonic", lambda: NOW[0])
+        # This process also computes the shards of the imagined peer, so each sharded step would count as a loss.
+        patch.setattr(TimeBudget, "lose", lambda *_: None)
         NOW[0] = 0.0
         with imagined() as cluster:
-            cluster.budget = CheckBudget(0.0)
+            cluster.gain.timer.budget = TimeBudget(0.0)
             yield cluster
 
 
 def test_the_balance_grows_with_the_time_and_an_overdraft_must_be_repaid() -> None:
-    budget = CheckBudget(100.0, allowance=1.0)
+    budget = TimeBudget(100.0, allowance=1.0)
     assert budget.allows(100.0, 1.0)
     assert not budget.allows(100.0, 1.5)
     assert budget.allows(100.0 + 0.6 / FRACTION, 1.5)
     budget.spend(3.0)
     assert not budget.allows(100.0 + 1.9 / FRACTION)
     assert budget.allows(100.0 + 2.1 / FRACTION)
+
+
+def test_checks_and_experiments_share_one_fraction_of_the_time() -> None:
+    budget, lost = TimeBudget(0.0, allowance=1.0), 0.0
+    for now in range(1000):
+        if now // 100 % 2 and budget.allows(now, 0.25):
+            budget.spend(0.25)
+        if budget.credit(now) >= 0.5:
+            budget.lose(now, 0.5)
+            lost += 0.5
+        assert budget.spent + lost <= 1.0 + EXPERIMENT_SECONDS + FRACTION * now + 1e-9
+    assert min(budget.spent, lost) > 9
+
+
+def test_neither_checks_nor_experiments_can_block_what_sharding_needs() -> None:
+    checked, tried = TimeBudget(0.0, allowance=1.0), TimeBudget(0.0, allowance=1.0)
+    checked.spend(50.0)
+    assert checked.credit(100.0) == EXPERIMENT_SECONDS
+    tried.spend(2.0)
+    tried.lose(100.0, 50.0)
+    assert not tried.allows(100.0, 0.1)
+    assert tried.allows(100.0)
 
 
 def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> None:
@@ -159,7 +183,7 @@ def test_a_restored_generator_repeats_sharded_dropout_without_a_budget() -> None
 
 #: The model mixes its samples, and its two blocks have dropout. The budget of each peer allows checks from the step in its argument on.
 UNLIKE_BUDGETS: Final = """
-from grapevine.script.shared_calls.profile.budget import CheckBudget
+from grapevine.script.shared_calls.profile.budget import TimeBudget
 
 class Model(nn.Sequential):
     def forward(self, x):
@@ -167,7 +191,7 @@ class Model(nn.Sequential):
 
 def show(step):
     global rows_computed
-    CheckBudget.allows = lambda *_: step + 1 >= int(sys.argv[1])
+    TimeBudget.allows = lambda *_: step + 1 >= int(sys.argv[1])
     print("rows", step, rows_computed)
     rows_computed = 0
 

@@ -42,7 +42,7 @@ from grapevine.protocols.shared_calls.messages import (
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.drift import Drift, is_slight
 from grapevine.script.shared_calls.link import REPORT_SECONDS, Link
-from grapevine.script.shared_calls.profile.budget import CheckBudget
+from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.gain import Gain
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.exit_codes import ExitCode
@@ -143,7 +143,6 @@ class Exchanges:
         self.slot = slot
         self.link = Link(connection, self._lose)
         self.gain = Gain(slot)
-        self.budget = CheckBudget(time.monotonic())
         self.drift = Drift()
         self.position: Position = (0, 0)
         self.is_exact = True
@@ -162,6 +161,10 @@ class Exchanges:
         self._strikes: list[int] = []
         self._marked_at = -math.inf
         self.met_at = time.monotonic()  # when the last exchange has ended
+
+    @property
+    def budget(self) -> TimeBudget:
+        return self.gain.timer.budget
 
     # where the script is
 
@@ -239,9 +242,14 @@ class Exchanges:
         """Return the first answer that any peer has proposed to this question before the next event. It waits only for the leader."""
         key = number_of(question, self._scopes[-1] if self._scopes else self.position[:2])
         with self.inside():
-            position = max(self.position, self.link.position)  # it must not go back before an all-reduce
-            answers = self.ask("", position, Fact(key, False, bytes([proposal]))) if self.link.is_open else []
-        return next((any(each.data) for each in answers if isinstance(each, Fact)), proposal)
+            return any(self.propose(key, bytes([proposal]))) if self.link.is_open else proposal
+
+    def propose(self, key: int, value: bytes, *, has_position: bool = True) -> bytes:
+        """Return the first value that any peer has proposed for this key. Without `has_position`, the script is not in the log yet."""
+        # The position must not go back before an all-reduce.
+        position = max(self.position, self.link.position) if has_position else ()
+        answers = self.ask("", position, Fact(key, False, value))
+        return next((each.data for each in answers if isinstance(each, Fact)), value)
 
     def _request(self, position: Position) -> Ask:
         costs, totals = self.gain.report()

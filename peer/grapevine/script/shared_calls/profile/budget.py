@@ -1,28 +1,52 @@
-"""The time budget of all shardability checks after the first one of each model."""
+"""The one time budget for shardability checks and for experiments with sharding. The first check of each model is exempt."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: Checks may take this fraction of the elapsed time. Experiments with sharding have their own budget (step_timer.py).
+#: Checks and experiments together may take this fraction of the elapsed time. Either can take longer than estimated, and the
+#: total should stay within 3 %.
 FRACTION: Final = 0.02
-#: They may also take this many seconds, so that the checks of a small model need not wait.
+#: Checks may also take this many seconds, so that the checks of a small model need not wait.
 ALLOWANCE_SECONDS = 1.0
+#: Experiments may also lose this many seconds. Checks can't use them, so a module that has passed its check is always tried.
+EXPERIMENT_SECONDS: Final = 1.5
 
 
-class CheckBudget:
-    """A balance of seconds that grows with the time since `began_at`. It reads no clock."""
+class TimeBudget:
+    """A balance of seconds that grows with the time since `began_at`. It reads no clock.
+
+    Attributes:
+        spent: The seconds that checks have taken.
+    """
 
     def __init__(self, began_at: float, allowance: float | None = None) -> None:
         self._began_at = began_at
         self._allowance = ALLOWANCE_SECONDS if allowance is None else allowance
         self.spent = 0.0
+        self._lost = 0.0  # by experiments; negative if sharding has saved time
 
     def allows(self, now: float, seconds: float = 0.0) -> bool:
         """Return whether the balance covers a check of this duration.
 
-        Without a duration, a check may overdraw the balance. No other check is allowed until that is repaid."""
-        return self.spent + seconds <= self._allowance + FRACTION * (now - self._began_at)
+        A check without a duration is one that sharding depends on. It may overdraw the balance, and waits only until earlier checks are
+        repaid. It must not wait for the losses of experiments, because these grow while the steps are replicated."""
+        taken = self._lost - EXPERIMENT_SECONDS if seconds else 0.0
+        return self.spent + seconds <= self._allowance + _remainder(now - self._began_at, taken)
 
     def spend(self, seconds: float) -> None:
+        """Record the duration of a check."""
         self.spent += seconds
+
+    def credit(self, elapsed: float) -> float:
+        """Return the seconds that experiments may still lose after `elapsed` seconds of steps. This includes what sharding has saved."""
+        return max(EXPERIMENT_SECONDS + _remainder(elapsed, self.spent - self._allowance) - self._lost, 0.0)
+
+    def lose(self, elapsed: float, seconds: float) -> None:
+        """Record that a step took this much longer than without sharding. The debt is capped, because one step can be very slow."""
+        self._lost = min(self._lost + seconds, 2 * (EXPERIMENT_SECONDS + FRACTION * elapsed))
+
+
+def _remainder(elapsed: float, taken: float) -> float:
+    """Return the common part of the budget, less the seconds that its other user has taken."""
+    return max(FRACTION * elapsed - max(taken, 0.0), 0.0)

@@ -13,6 +13,7 @@ from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_p
 from grapevine.protocols.shared_calls.messages import Cost, Obstacle, StepCost, Totals, View
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
 from grapevine.script.shared_calls.profile.advice import CURES, FIRST_CALLS, Advice, min_rows, whole_account
+from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.bypass import Bypass
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.step_timer import Step, StepTimer, Way
@@ -46,7 +47,7 @@ class Gain:
         self.num_machines = 1
         self.min_batch_norm = self.num_local = 1
         self.sheet = Timesheet()
-        self.timer = StepTimer()
+        self.timer = StepTimer(TimeBudget(time.monotonic()))
         self.bypass = Bypass()
         self.whole_calls = defaultdict[Kind, float](float)
         self._backward = 0.0  # the seconds of their backward passes

@@ -1,4 +1,4 @@
-"""Times whole steps, sharded and replicated, and limits the time that experiments with sharding may lose."""
+"""Times whole steps, sharded and replicated, and charges the time that sharding loses to the budget."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ from grapevine.balancing.medians import median_low
 from grapevine.protocols.shared_calls.messages import StepCost
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
 from grapevine.protocols.shared_calls.retries import SHARED_LAPS, WHOLE_LAPS
+from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.laps import NUM_LAPS
 
-#: Experiments may lose this many seconds, plus this fraction of the elapsed time, plus the time that sharding has saved.
-ALLOWANCE_SECONDS: Final = 1.5
-BUDGET: Final = 0.02
 #: The processes of a host slow each other down. Until that is measured, a step alone counts as this fraction of a replicated one.
 CONTENTION: Final = 0.85
 #: A process that would get more threads alone tries that after this many steps, as soon as the budget covers a few more.
@@ -64,10 +62,12 @@ class StepTimer:
     """Measures the fields of `StepCost`.
 
     Attributes:
+        budget: The time budget for checks and experiments.
         thread_ratio: This process gets this many times as many threads while the others of its host are idle.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, budget: TimeBudget) -> None:
+        self.budget = budget
         self.thread_ratio = 1.0
         self._paces: dict[Way, _Pace] = {}
         self._run: deque[Step] = deque(maxlen=NUM_LAPS)  # the last measured steps, all of one way
@@ -75,7 +75,6 @@ class StepTimer:
         self._is_warm = False  # whether unsharded steps were measured after sharded ones
         self._num_steps = self._num_sharded = 0
         self._elapsed = self._evaluation = 0.0
-        self._credit = ALLOWANCE_SECONDS
 
     def add(self, step: Step) -> None:
         """Record a step. The first one of another way is not measured, because new shapes are slow and peers catch up."""
@@ -89,12 +88,9 @@ class StepTimer:
         self._way = step.way
 
     def _pay(self, step: Step) -> None:
-        """Update the credit. It includes the time that sharding has saved. One very slow step does not block it for long."""
-        loss = 0.0
+        """Charge the time that the step has lost to the budget, or refund what it has saved."""
         if step.way != "alone" and not step.is_unusual and (pace := self._unsharded_pace()):
-            loss = step.seconds - step.checks - pace * step.work
-        limit = ALLOWANCE_SECONDS + BUDGET * self._elapsed
-        self._credit = max(self._credit + BUDGET * step.seconds - loss, -limit)
+            self.budget.lose(self._elapsed, step.seconds - step.checks - pace * step.work)
 
     def _measure(self, step: Step) -> None:
         if self._run and self._run[-1].way != step.way:
@@ -124,11 +120,12 @@ class StepTimer:
         replicated = work * self._unsharded_pace()
         sharded = work * self._paces["sharded"].seconds if "sharded" in self._paces else 0.0
         evaluation = self.evaluation_share
+        credit = self.budget.credit(self._elapsed)
         # If this hope is wrong, the other processes are idle for a few steps, which measure the true duration.
         if has_company and "alone" not in self._paces and evaluation < EVALUATION_SHARE:
-            can_try_threads = self._num_steps >= THREADS_STEP and self._credit >= THREADS_COST * (sharded or math.inf)
+            can_try_threads = self._num_steps >= THREADS_STEP and credit >= THREADS_COST * (sharded or math.inf)
             replicated *= CONTENTION / (self.thread_ratio if can_try_threads else 1)
-        return StepCost(replicated, sharded, self._num_steps, self._num_sharded, max(self._credit, 0.0), evaluation)
+        return StepCost(replicated, sharded, self._num_steps, self._num_sharded, credit, evaluation)
 
     @property
     def evaluation_share(self) -> float:
