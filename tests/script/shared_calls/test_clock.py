@@ -7,6 +7,7 @@ import re
 import runpy
 import sys
 import time
+import timeit
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ from tests.script.shared_calls.test_fast_forward import Logging
 
 #: Each reading says whether it decides.
 SITES = """
-from helper import Budget
+from helper import Budget, train
 
 def rate(progress):
     return 1 - progress
@@ -49,9 +50,19 @@ StepLR(lambda: now() - start); expect(True)
 budget = Budget(now); expect(True)
 budget.left() > 0; expect(True)
 budget.stamp(); expect(False)
+launched = now(); expect(True)
+train(launched)
+minute = now() // 60; expect(True)
+if minute != 0: pass
 """
 HELPER = """
+def train(since):
+    return since < 60
+
 class Budget:
+    def train(self, mode):
+        pass
+
     def __init__(self, now):
         self.now = now
         self.deadline = now() + 60
@@ -90,7 +101,7 @@ def readings(log: dict[Position, Entry], facts: Facts, *, is_exact: bool = True,
     exchanges.link.view = exchanges.link.view._replace(head=(100,), is_alone=is_alone)
     hooks = Hooks(lambda: exchanges, Group())
     with hooks.active(), CommonClock(hooks, lambda key, data: facts.decide(Fact(key, False, data)).data).active():
-        start = time.perf_counter()
+        start = timeit.default_timer()
         for step in range(4):
             exchanges.is_exact |= step == 3
             if (seconds := time.perf_counter() - start) > 0:

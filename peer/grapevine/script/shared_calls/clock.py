@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import sys
 import time
+import timeit
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -60,10 +61,11 @@ class CommonClock:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Replace the clocks of the module `time` inside a `with` block."""
+        """Replace the clocks of the modules `time` and `timeit` inside a `with` block."""
         with ExitStack() as patches:
             for name in CLOCKS:
                 patches.enter_context(patched(time, name, lambda local: _Replacement(local, self)))
+            patches.enter_context(patched(timeit, "default_timer", lambda _: time.perf_counter))
             yield
 
     def read(self, caller: FrameType) -> float:

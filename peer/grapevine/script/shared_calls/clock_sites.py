@@ -1,17 +1,19 @@
 """Finds the lines at which a script reads the clock to decide something, such as when to validate or which learning rate to use.
 
 It follows names backwards from each comparison and learning rate, through assignments, results and arguments of functions. It ignores
-scopes and the order of statements. A needless line costs one message for each reading. A missed line keeps the clock of its own peer."""
+scopes and the order of statements. A needless line costs one message for each reading. A missed line keeps the clock of its own peer.
+It reads the user's files that are on the call stack, and those that these import."""
 
 from __future__ import annotations
 
 import ast
 import linecache
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import lru_cache
-from types import FrameType
+from types import FrameType, FunctionType, ModuleType
 from typing import Final
 
 from grapevine.script.state.read_keys import is_user_file, module_of
@@ -22,6 +24,7 @@ LIGHTNING: Final = re.compile(
 )
 #: Names and keys for the options of an optimizer, and for learning-rate schedulers.
 SETTING: Final = re.compile(r"(^|_)(lr|learning_rate|momentum|weight_decay)($|_)|LR$")
+_COMPARISONS: Final = (ast.Lt, ast.LtE, ast.Gt, ast.GtE, ast.Eq, ast.NotEq)
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
@@ -30,11 +33,26 @@ def decides(caller: FrameType) -> bool:
     path = caller.f_code.co_filename
     if not is_user_file(path):
         return LIGHTNING.fullmatch(module_of(caller)) is not None
-    paths, frame = {path}, caller.f_back
+    paths = set[str]()
+    frame: FrameType | None = caller
     while frame is not None:
-        paths.add(frame.f_code.co_filename)
+        if is_user_file(frame.f_code.co_filename):
+            paths.update([frame.f_code.co_filename], _imported_files(frame))
         frame = frame.f_back
     return (path, caller.f_lineno) in _deciding_calls(frozenset(filter(is_user_file, paths)))
+
+
+def _imported_files(frame: FrameType) -> Iterator[str]:
+    """Yield the source files of the modules, functions and classes among the global variables of a frame."""
+    for value in [*frame.f_globals.values()]:
+        # `isinstance` and `getattr` would run the code of lazy objects.
+        module = sys.modules.get(value.__module__) if issubclass(type(value), FunctionType | type) else value
+        if (
+            type(module) is ModuleType
+            and isinstance(path := vars(module).get("__file__"), str)
+            and path.endswith(".py")
+        ):
+            yield path
 
 
 @lru_cache(maxsize=64)
@@ -63,18 +81,20 @@ def _nodes(path: str) -> list[ast.AST]:
 
 def _is_decision(node: ast.AST) -> bool:
     if isinstance(node, ast.Compare):
-        return any(isinstance(operator, ast.Lt | ast.LtE | ast.Gt | ast.GtE) for operator in node.ops)
+        return any(isinstance(operator, _COMPARISONS) for operator in node.ops)
     return isinstance(node, ast.Call) and SETTING.search(_name(node.func)) is not None
 
 
 def _values_by_name(nodes: list[tuple[str, ast.AST]]) -> dict[str, list[tuple[str, ast.AST]]]:
     """Return the expressions that each variable, attribute, key or function can stand for, each with its file."""
-    functions = {node.name: node for _, node in nodes if isinstance(node, _FUNCTIONS)}
+    functions = defaultdict[str, list[ast.arguments]](list)  # several functions can have the same name
     for _, node in nodes:
-        if isinstance(node, ast.ClassDef):
+        if isinstance(node, _FUNCTIONS):
+            functions[node.name].append(node.args)
+        elif isinstance(node, ast.ClassDef):
             for each in node.body:
                 if isinstance(each, ast.FunctionDef) and each.name == "__init__":
-                    functions[node.name] = each
+                    functions[node.name].append(each.args)
     values = defaultdict[str, list[tuple[str, ast.AST]]](list)
     for path, node in nodes:
         for name, value in _bindings(node, functions):
@@ -83,9 +103,7 @@ def _values_by_name(nodes: list[tuple[str, ast.AST]]) -> dict[str, list[tuple[st
     return values
 
 
-def _bindings(
-    node: ast.AST, functions: dict[str, ast.FunctionDef | ast.AsyncFunctionDef]
-) -> Iterator[tuple[str, ast.AST]]:
+def _bindings(node: ast.AST, functions: dict[str, list[ast.arguments]]) -> Iterator[tuple[str, ast.AST]]:
     if isinstance(node, ast.Assign):
         for target in node.targets:
             yield from _assigned(target, node.value)
@@ -93,9 +111,10 @@ def _bindings(
         yield from _assigned(node.target, node.value)
     elif isinstance(node, _FUNCTIONS):
         yield from ((node.name, each) for each in ast.walk(node) if isinstance(each, ast.Return))
-    elif isinstance(node, ast.Call) and (function := functions.get(_name(node.func))) is not None:
-        names = [each.arg for each in function.args.args if each.arg not in ("self", "cls")]
-        yield from zip(names, node.args, strict=False)
+    elif isinstance(node, ast.Call) and (signatures := functions.get(_name(node.func))):
+        for signature in signatures:
+            names = [each.arg for each in signature.args if each.arg not in ("self", "cls")]
+            yield from zip(names, node.args, strict=False)
         yield from ((each.arg or "", each.value) for each in node.keywords)
 
 
