@@ -9,12 +9,14 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import numpy
 import pytest
 
 from grapevine.channel.variables import INPUT_ENDED
-from grapevine.launch.local.inputs import mark_input, open_inputs
+from grapevine.launch.local.inputs import CHUNKS, PipedInput, mark_input, named_descriptors, open_inputs, reject_pipes
 from grapevine.script import standard_input
 from grapevine.script.standard_input import BLOCK_BYTES, Recorder, Replayer, common_input
+from grapevine.system.exit_codes import ConfigError
 from tests.script.machines import Start
 
 
@@ -87,6 +89,51 @@ def test_a_restarted_script_reads_a_file_again(tmp_path: Path) -> None:
         os.read(0, 9)
         rewind()
         assert os.read(0, 9) == b"data"
+
+
+def test_a_restarted_script_reads_a_pipe_again(tmp_path: Path) -> None:
+    with redirected(pipe_with(b"abcdef")):
+        assert Recorder(str(tmp_path)).read(3) == b"abc"
+        for source in (Recorder(str(tmp_path)), Replayer(str(tmp_path), "ended"), Recorder(str(tmp_path))):
+            assert [source.read(2) for _ in range(5)] == [b"ab", b"c", b"de", b"f", b""]
+        (tmp_path / "0").unlink()
+        with pytest.raises(OSError, match="too large to keep"):
+            Recorder(str(tmp_path)).read(1)
+
+
+def test_piped_input_moves_to_the_folder_of_the_next_start(tmp_path: Path) -> None:
+    piped = PipedInput()
+    with redirected(pipe_with(b"data")):
+        for folder in (tmp_path / "first", tmp_path / "second"):
+            folder.mkdir()
+            piped.restore(folder)
+            with common_input(str(folder / CHUNKS), str(folder), is_first=True):
+                assert sys.stdin.read() == "data"
+            piped.keep(folder)
+
+
+def test_numpy_reads_a_pipe_in_each_worker(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("3 4")
+    with redirected(pipe_with(b"1 2")):
+        for is_first in (True, False):
+            with common_input(str(tmp_path / "input"), str(tmp_path), is_first=is_first):
+                assert [*numpy.loadtxt("/dev/stdin"), *numpy.loadtxt(tmp_path / "file")] == [1, 2, 3, 4]
+
+
+def test_workers_do_not_divide_the_data_of_a_named_pipe(tmp_path: Path) -> None:
+    os.mkfifo(path := tmp_path / "pipe")
+    with redirected(pipe_with(b"")):
+        reject_pipes(["/dev/stdin", str(tmp_path), "--lr=1", "x" * 5000])
+    with pytest.raises(ConfigError, match="can't share the pipe"):
+        reject_pipes([f"--data={path}"])
+
+
+def test_a_worker_gets_only_inherited_descriptors() -> None:
+    with open(pipe_with(b"")) as pipe:
+        words = ["/dev/fd/0", "/dev/fd/99999", f"--data=/dev/fd/{pipe.fileno()}"]
+        assert not named_descriptors(words)
+        os.set_inheritable(pipe.fileno(), True)
+        assert named_descriptors(words) == [pipe.fileno()]
 
 
 def test_a_terminal_reaches_each_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

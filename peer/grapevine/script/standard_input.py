@@ -16,6 +16,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Final
 
+from numpy.lib.npyio import DataSource
+
 from grapevine.channel.variables import INPUT_ENDED
 from grapevine.script.patching import Method, patched
 
@@ -30,9 +32,11 @@ READING: Final = "reading"
 #: This file has the number of the oldest chunk that is left.
 OLDEST: Final = "oldest"
 PATHS: Final = (0, "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0")
+MODES: Final = ("r", "rt", "rb")
 TOO_LATE: Final = (
     "this process is too far behind the first one in reading the standard input; pass large data as a file"
 )
+LOST: Final = "the script has started again, but its standard input was too large to keep; pass large data as a file"
 #: Grapevine replaces these functions later.
 _delete, _move, _make_folder = os.unlink, os.replace, os.mkdir
 
@@ -61,17 +65,30 @@ class _Input(io.RawIOBase):
 
 
 class Recorder:
-    """Reads the real input, and saves it in a folder. An empty chunk is the end of the file, which a terminal can send repeatedly."""
+    """Reads the real input, and saves it in a folder. An empty chunk is the end of the file, which a terminal can send repeatedly.
+
+    After a restart of the script, it first returns the chunks that are already in the folder."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
         self._sizes = deque[int]()  # of the chunks that are left
         self._num_chunks = 0
         self._num_bytes = 0
+        self._rest = b""
+        self._last_begun = int(_content(os.path.join(folder, READING)) or -1)  # before the restart
 
     def read(self, size: int) -> bytes:
-        self._announce()
-        self._add(data := os.read(0, size))
+        data = self._rest or self._next_chunk(size)
+        self._rest = data[size:]
+        return data[:size]
+
+    def _next_chunk(self, size: int) -> bytes:
+        if (data := _content(os.path.join(self._folder, str(self._num_chunks)))) is None:
+            if self._num_chunks < self._last_begun:
+                raise OSError(LOST)
+            self._announce()
+            data = os.read(0, size)
+        self._add(data)
         return data
 
     def input(self, ask: Method, *prompt: object) -> Any:
@@ -162,12 +179,23 @@ def common_input(folder: str, files: str, *, is_first: bool) -> Iterator[None]:
         @wraps(old)
         def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
             path = os.fspath(file) if isinstance(file, os.PathLike) else file
-            is_input = type(path) in (int, str) and path in PATHS and mode in ("r", "rt", "rb")
+            is_input = type(path) in (int, str) and path in PATHS and mode in MODES
             return _open(source, mode, *args, **options) if is_input else old(file, mode, *args, **options)
 
         return new
 
+    def opening_for_numpy(old: Method) -> Method:
+        """`numpy.loadtxt` and `numpy.genfromtxt` keep the original `open`."""
+
+        def new(self: object, path: str, mode: str = "r", *args: Any, **options: Any) -> Any:
+            if path in PATHS and mode in MODES:
+                return _open(source, mode, -1, *args, **options)
+            return old(self, path, mode, *args, **options)
+
+        return new
+
     with ExitStack() as patches:
+        patches.enter_context(patched(DataSource, "open", opening_for_numpy))
         for name in ("stdin", "__stdin__"):
             patches.enter_context(patched(sys, name, lambda _: stream))
         patches.enter_context(patched(builtins, "input", lambda old: wraps(old)(partial(source.input, old))))

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
-from typing import NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from grapevine.system.exit_codes import ConfigError
+
+#: The names of the folders with recorded input begin with this. Each child script has its own.
+CHUNKS: Final = "input"
+DESCRIPTOR: Final = re.compile(r"/(?:dev|proc/self)/fd/(\d{1,6})")
 
 
 class WorkerInputs(NamedTuple):
@@ -15,14 +23,31 @@ class WorkerInputs(NamedTuple):
 
     Attributes:
         descriptors: One for each worker. None: it reads nothing, or its terminal.
-        is_recorded: Whether the other workers replay what the first one reads (script/standard_input.py).
+        is_recorded: Whether the first worker saves what it reads, for the others and for a restart (script/standard_input.py).
     """
 
     descriptors: list[int | None]
     is_recorded: bool
 
 
-def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool) -> WorkerInputs:
+class PipedInput:
+    """Carries recorded input from the temporary folder of one start to that of the next. On a terminal, the script asks again."""
+
+    def __init__(self) -> None:
+        self._files: dict[Path, bytes] = {}
+
+    def keep(self, folder: Path) -> None:
+        if not os.isatty(0):
+            self._files = {path.relative_to(folder): path.read_bytes() for path in folder.glob(f"{CHUNKS}*/*")}
+
+    def restore(self, folder: Path) -> None:
+        while self._files:
+            path, data = self._files.popitem()
+            (folder / path).parent.mkdir(exist_ok=True)
+            (folder / path).write_bytes(data)
+
+
+def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool, can_restart: bool = False) -> WorkerInputs:
     """Return the inputs. stack: closes new descriptors. is_shown: whether the user sees the questions of the first worker."""
     nothing: list[int | None] = [None] * (num_workers - 1)
     mode = os.fstat(0).st_mode
@@ -34,7 +59,29 @@ def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool) -> Worker
         except OSError:  # only Linux can open the file again
             pass
     is_null = os.name != "nt" and os.path.samestat(os.fstat(0), os.stat(os.devnull))
-    return WorkerInputs([0, *nothing], num_workers > 1 and not is_null)
+    return WorkerInputs([0, *nothing], (num_workers > 1 or can_restart) and not is_null)
+
+
+def named_descriptors(words: Sequence[str]) -> list[int]:
+    """Return the inherited descriptors that the arguments of a script name, as `<(command)` does in a shell."""
+    found = list[int]()
+    for number in map(int, DESCRIPTOR.findall(" ".join(words))):
+        with suppress(OSError):
+            if number > 2 and os.get_inheritable(number):
+                found.append(number)
+    return found
+
+
+def reject_pipes(words: Sequence[str]) -> None:
+    """Raise ConfigError if an argument names a pipe other than a standard stream. Each worker would get only a part of its data."""
+    for path in (word.split("=", 1)[-1] for word in words):
+        with suppress(OSError):
+            status = os.stat(path)
+            if stat.S_ISFIFO(status.st_mode) and not any(os.path.samestat(status, os.fstat(each)) for each in range(3)):
+                raise ConfigError(
+                    f"--local: several processes can't share the pipe {path}. Use a file, or send the data to the standard "
+                    "input and pass /dev/stdin"
+                )
 
 
 def mark_input() -> Callable[[], object]:

@@ -35,7 +35,7 @@ from grapevine.channel.variables import (
 )
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
-from grapevine.launch.local.inputs import mark_input, open_inputs
+from grapevine.launch.local.inputs import CHUNKS, PipedInput, mark_input, named_descriptors, open_inputs, reject_pipes
 from grapevine.launch.local.resuming import drop_site_seed, with_site_seed
 from grapevine.launch.local.terminals import hidden_terminal
 from grapevine.launch.local.torchrun import torchrun_variables
@@ -92,8 +92,10 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     With private data, a missing site or the failure of any other worker gives `ExitCode.INCOMPLETE`.
     request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
     If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
-    rewind_input = mark_input()
-    while isinstance(end := await _run_workers(request, words, is_module=is_module, log_dir=log_dir), Reload):
+    if request.num_loops > 1:
+        reject_pipes(words)
+    rewind_input, piped = mark_input(), PipedInput()
+    while isinstance(end := await _run_workers(request, words, piped, is_module=is_module, log_dir=log_dir), Reload):
         print_notice(RESTART_WITHOUT_SKIPPING if request.splits_loader else RESTART_WITH_LOADING)
         loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
         request = request._replace(reloads={**request.reloads, loader: end.reason})
@@ -102,7 +104,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
 
 
 async def _run_workers(
-    request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None
+    request: ClusterRequest, words: Sequence[str], piped: PipedInput, *, is_module: bool, log_dir: Path | None
 ) -> int | Reload:
     """Run the workers once. Return the exit code, or the request of the first one to start again."""
     events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
@@ -122,7 +124,8 @@ async def _run_workers(
         stack.callback(listener.close)
         # This process deletes the files, because a worker can't do so after SIGTERM.
         files = stack.enter_context(temporary_folder())
-        inputs = open_inputs(request.num_loops, stack, is_shown=log_dir is None)
+        piped.restore(Path(files))
+        inputs = open_inputs(request.num_loops, stack, is_shown=log_dir is None, can_restart=not request.is_gossip)
         shared = _common_variables(listener, files, records_input=inputs.is_recorded)
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
@@ -169,6 +172,7 @@ async def _run_workers(
         for connection in unfinished:
             connection.cancel()
         if not stopped.is_set() and code != 128 + signal.SIGINT and (reload := Reload.load(Path(files))) is not None:
+            piped.keep(Path(files))
             return reload
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
@@ -190,7 +194,7 @@ def _common_variables(listener: ScriptListener, files: str, *, records_input: bo
         DAEMON: listener.variable,
         FILES: files,
         LAUNCHED: str(LAUNCHED_AT),
-        **({INPUT: str(Path(files, "input"))} if records_input else {}),
+        **({INPUT: str(Path(files, CHUNKS))} if records_input else {}),
     }
 
 
@@ -377,6 +381,7 @@ class Worker:
                 stderr=None if is_shown else subprocess.STDOUT,
                 cwd=folder,
                 env=env,
+                pass_fds=named_descriptors(words),
             )
 
     def wait(self) -> int:
