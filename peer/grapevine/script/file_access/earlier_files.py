@@ -58,7 +58,7 @@ class EarlierFiles:
 
     def call_of(self, path: Path) -> int:
         """Return the number of the call after which the script has written a file; -1 if it is unknown."""
-        return int(self._labels.get(path, "-1").split()[0])
+        return _call_in(self._labels.get(path, "-1"))
 
     def is_needed(self, path: Path) -> bool:
         """Return whether this is a file of the interrupted run, or a folder with one."""
@@ -71,9 +71,23 @@ class EarlierFiles:
         return earlier if earlier and is_right and os.path.lexists(earlier) else None
 
     def namesake(self, path: Path) -> Path | None:
-        """Return the only file of the interrupted run that has the name of this one, such as `train/best.pt` for `train2/best.pt`."""
-        found = [each for each in self._earlier.values() if each.name == path.name]
-        return found[0] if len(found) == 1 and found[0] not in self.outdated else None
+        """Return the file of this name in the folder that the interrupted run used instead, such as `train/best.pt` for `train2/best.pt`.
+
+        Two folders correspond if both got a file of the same name after the same call, and neither has another such partner. The name
+        alone proves nothing, because `epoch1/model.pt` is not `epoch3/model.pt`."""
+        folders: dict[tuple[int, str], list[Path]] = {}
+        for label, each in self._earlier.items():
+            folders.setdefault((_call_in(label), each.name), []).append(each.parent)
+        pairs = {(new.parent, old) for new in self._labels for old in folders.get((self.call_of(new), new.name), ())}
+        partners = {old for new, old in pairs if new == path.parent}
+        if sum(old in partners for _, old in pairs) != 1:
+            return None
+        earlier = partners.pop() / path.name
+        return earlier if earlier in self._earlier.values() and earlier not in self.outdated else None
+
+
+def _call_in(label: str) -> int:
+    return int(label.split()[0])
 
 
 def _time_of(path: Path) -> int:

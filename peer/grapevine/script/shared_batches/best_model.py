@@ -100,7 +100,7 @@ class ModelFiles(KeptFiles):
         if not is_binary(path):
             return True
         # If its evaluations have other results than in the run, the script writes its best model after another step.
-        earlier = self._earlier.counterpart(path) or self._earlier.namesake(path)
+        earlier = self._earlier.namesake(path) or self._earlier.counterpart(path)
         if earlier is not None and self._keeps(earlier):
             with (
                 suppress(OSError),
