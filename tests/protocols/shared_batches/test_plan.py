@@ -13,7 +13,7 @@ from grapevine.balancing.shards import divide
 from grapevine.protocols.shared_batches.leading.resting import FIRST_STEPS, EndedStep, RestingMachines
 from grapevine.protocols.shared_batches.leading.team import Team
 from grapevine.protocols.shared_batches.leading.wire_format import Wire
-from grapevine.protocols.shared_batches.messages import Gradient
+from grapevine.protocols.shared_batches.messages import Gradient, Join
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -152,4 +152,21 @@ def test_steps_with_prefetched_whole_batches_make_no_machine_rest(shard_seconds:
         gradient = Gradient(number, Contribution("0", samples, 1, True, ""), seconds, samples, 8, 1, None)
         step = EndedStep(number, {0: gradient, 1: gradient}, dict.fromkeys((0, 1), samples / seconds), seconds, 1, 0.0)
         found += resting.after_step(step._replace(number=number + FIRST_STEPS), now, may_change=True)
+    assert bool(found) == rests
+
+
+@pytest.mark.parametrize(("shard_seconds", "rests"), [(0.6, False), (1.0, True)])
+def test_steps_that_accumulate_more_batches_make_no_machine_rest(shard_seconds: float, rests: bool) -> None:
+    """A whole batch takes a second. The steps grow from one batch to four."""
+    resting, now = RestingMachines(0, {0, 1}, lambda *_: None, can_rest=True, short_seconds=0.0), 0.0
+    for slot in (0, 1):
+        resting.join(slot, Join(None, whole_seconds=1.0))
+        resting.admit(slot)
+    found: list[int] = []
+    for number in range(30):
+        num_batches = min(1 + number // 4, 4)
+        samples, seconds = 8.0 * num_batches, shard_seconds * num_batches
+        gradient = Gradient(number, Contribution("0", samples, 1, True, ""), seconds, samples, 0, 1, None)
+        step = EndedStep(number, {0: gradient, 1: gradient}, dict.fromkeys((0, 1), samples / seconds), seconds, 1, 0.0)
+        found += resting.after_step(step, now := now + seconds, may_change=True)
     assert bool(found) == rests

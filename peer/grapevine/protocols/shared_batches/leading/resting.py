@@ -64,6 +64,7 @@ class RestingMachines:
         self._can_rest = can_rest
         self._short_seconds = short_seconds if can_rest else 0.0
         self._team = Team()
+        self._first_samples = 0.0  # of the first sharded step
         self._resting: set[int] = set()
         self._woken: set[int] = set()  # machines that have rested, and join again
         self._num_late: dict[int, int] = {}
@@ -189,8 +190,11 @@ class RestingMachines:
             self._wake()
             self._resting.clear()
             return ()
-        self._team.at_most = sum(gradient.samples for gradient in gradients.values()) / max(speeds.values())
         self._team.num_prefetched = max(self._team.num_prefetched, *(each.num_ahead for each in gradients.values()), 0)
+        samples = sum(gradient.samples for gradient in gradients.values())
+        growth = self._growth(step, samples)
+        step = step._replace(seconds=step.seconds / growth, exchanging=step.exchanging / growth)
+        self._team.at_most = samples / growth / max(speeds.values())
         num_all = len(self._resting.union(self._working))
         is_early = step.number < FIRST_STEPS and not self._team.is_hopeless(step.exchanging)
         if not (self._can_rest and may_change) or is_early or num_all == 1:
@@ -211,6 +215,14 @@ class RestingMachines:
             return ()
         fastest = fastest_of(speeds, self.secondaries)
         return tuple(slot for slot in self._working if slot != fastest)
+
+    def _growth(self, step: EndedStep, samples: float) -> float:
+        """Return how many times as many samples a step has as the first ones, or 1 if it has fewer.
+
+        The peers time only their first steps alone. A script can accumulate more batches later, as YOLO does after its warm-up."""
+        if step.number <= self._team.num_prefetched or not self._first_samples:
+            self._first_samples = max([samples, *(each.about.batch_size for each in step.gradients.values())])
+        return max(samples / self._first_samples, 1.0) if self._first_samples else 1.0
 
     def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
         """Return whether a further process is much faster than all others, also with whole batches. It would have to rest first."""
