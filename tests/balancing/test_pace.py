@@ -122,6 +122,37 @@ def test_steps_with_prefetched_whole_batches_say_nothing_about_shards(monkeypatc
         now += 4.0 if is_replicated else 2.0
         own = 8 if is_replicated else 4
         pace.add(0.0, own, 2 * own, is_replicated=is_replicated)
-        assert not any("too small" in sentence for sentence in pace.news())
+        assert not any("in a shard" in sentence for sentence in pace.news())
     assert pace.gain == pytest.approx(2.0)
     assert pace.whole_gain == pytest.approx(44 / 38)
+
+
+@pytest.mark.parametrize(
+    ("whole", "computing", "waiting", "reason"),
+    [
+        (1.0, 0.7, 0.01, "a sample takes 1.4 times as long in a shard"),
+        (1.0, 0.56, 0.12, "in 18% of each step"),
+        (None, 0.5, 0.5, "in 50% of each step"),
+    ],
+)
+def test_the_reason_is_the_larger_measured_loss(
+    whole: float | None, computing: float, waiting: float, reason: str
+) -> None:
+    pace = Pace()
+    pace.whole_seconds.extend([whole] if whole else [])
+    pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+    for _ in range(5):
+        pace.add(waiting, 16, 32, computing=computing)
+    assert reason in pace.reason()
+
+
+def test_steps_that_accumulate_more_batches_are_no_slowdown(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
+    pace = Pace()
+    for own, total in [(16, 16)] * 2 + [(32, 64)] * 5:
+        if own < total:
+            pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+        now += own / 16
+        pace.add(0.0, own, total, size=total)
+    assert (pace.gain, pace.whole_gain) == pytest.approx((2.0, 21 / 11))

@@ -22,21 +22,28 @@ MIN_STEPS: Final = 3
 SLOWER: Final = 0.5
 #: The reason is the exchange of gradients if it takes more than this fraction of a step.
 WAITING: Final = 0.2
+#: A smaller slowdown of the shards, or a smaller fraction of waiting, explains nothing.
+MIN_SLOWDOWN: Final = 1.1
+MIN_WAITING: Final = 0.05
 #: Steps that take longer are not too short for several machines.
 SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.
 LARGE_BYTES: Final = 1 << 20
 FOR_LARGE: Final = "--compress, a faster link or larger batches"
 FOR_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
+FLAT: Final = "a sample takes {:.1f} times as long in a shard as in a whole batch; larger batches may help"
+WAITS: Final = "this machine waits for the others and for the exchange in {:.0%} of each step"
 
 
 class _Step(NamedTuple):
-    """computing, waiting: seconds. whole: how long this machine would need for all samples at this rate. speed: as in `Share`."""
+    """computing, waiting: seconds. whole: how long this machine would need for all samples at this rate. speed: as in `Share`.
+    growth: how many times as many samples it has as the first measured step; at least 1."""
 
     computing: float
     waiting: float
     whole: float
     speed: float
+    growth: float
 
 
 class Pace:
@@ -45,7 +52,8 @@ class Pace:
     num_steps: how many steps it has made with the cluster or alone. num_machines: the largest number of machines that were connected.
     num_making_steps: how many of them make the steps now. num_gone: how many of them have left.
     num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
-    whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine.
+    whole_seconds: how long this machine has needed for whole steps of the first size.
+    has_copied: whether it has loaded the state of another machine.
     round_trip: the seconds to the farthest machine and back; 0: unknown."""
 
     def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
@@ -57,6 +65,7 @@ class Pace:
         self.is_undivided = False  # whether it has turned out that the batches can't be divided
         self.is_whole, self.has_copied = is_whole, False
         self._own = self._all = 0.0  # samples
+        self._first_size = 0.0
         self._share = Share()
         self._whole = 0.0  # as in `_Step`, of the last step with samples
         self._num_bytes = 0
@@ -88,10 +97,12 @@ class Pace:
         computing: float | None = None,
         *,
         is_replicated: bool = False,
+        size: float = 0.0,
     ) -> None:
         """Record that a gradient is complete. waiting: how many seconds this machine has waited for it. own, total: the samples of this
         machine and of all. num_bytes: the size of the gradient. computing: seconds; None: all the other time since the last one.
-        is_replicated: all machines have computed the whole batch, because their loaders had requested it in advance."""
+        is_replicated: all machines have computed the whole batch, because their loaders had requested it in advance.
+        size: the samples of this step on a single machine; 0: unknown. It grows if the script accumulates more batches."""
         self.num_steps += 1
         now = time.monotonic()
         computing, self._last_at = now - waiting - self._last_at if computing is None else computing, now
@@ -101,18 +112,22 @@ class Pace:
         self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
         part = self._share.part.size
         self._waited += waiting
+        self._first_size = self._first_size or size
+        growth = max(size / self._first_size, 1.0) if size else 1.0
         if part == 1 or is_replicated:
-            self.whole_seconds.append(computing)
+            self.whole_seconds.append(computing / growth)
         if is_replicated:
             return
         if part and own:
             self._whole = computing * self.num_making_steps if self.is_whole else computing / part
         # A late machine catches up with steps that are shorter than those of the cluster.
         if self._whole and self._share.speed and (own or not part):
-            self._steps.append(_Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed))
+            self._steps.append(
+                _Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed, growth)
+            )
             if own < total:
-                self._batches_alone += self._share.speed
-                self._batches_own += own / total
+                self._batches_alone += growth * self._share.speed
+                self._batches_own += growth * own / total
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
         """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
@@ -129,9 +144,9 @@ class Pace:
         A part can take almost as long as a whole batch, so the measured time for whole batches is the limit."""
         if not self._steps:
             return 1.0
-        computing, waiting, whole, speed = (np.array(column) for column in zip(*self._steps, strict=True))
+        computing, waiting, whole, speed, growth = (np.array(column) for column in zip(*self._steps, strict=True))
         limit = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
-        return float(median(np.minimum(whole, limit) * speed / np.maximum(computing + waiting, 1e-9)))
+        return float(median(np.minimum(whole, limit * growth) * speed / np.maximum(computing + waiting, 1e-9)))
 
     @property
     def whole_gain(self) -> float:
@@ -139,7 +154,7 @@ class Pace:
         seconds = self._last_at - self._first_at
         if self.is_whole or not self._steps or seconds <= 0:
             return self.gain
-        whole = float(median([step.whole for step in self._steps]))
+        whole = float(median([step.whole / step.growth for step in self._steps]))
         alone = min(whole, float(median(self.whole_seconds))) if self.whole_seconds else whole
         return max(seconds - self._waited + self._batches_alone * alone - self._batches_own * whole, 0.0) / seconds
 
@@ -215,13 +230,20 @@ class Pace:
                 f"the exchange of {size} takes {waiting:.2f} s of each step; use {self.cure}",
             )
         if num_idle and computing > SHORT_SECONDS:
-            return "late", f"{num_idle} of them have not begun, or rest because a sum takes longer than it saves"
-        if num_idle or waiting > WAITING * (computing + waiting):
+            return "late", f"only {self.num_making_steps} of them computed the last step"
+        if computing <= SHORT_SECONDS and (num_idle or waiting > WAITING * (computing + waiting)):
             return "short", f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
-        return (
-            "flat",
-            "the batches are too small: a part of one takes almost as long as a whole one; use larger batches",
-        )
+        return self._larger_loss(computing, waiting)
+
+    def _larger_loss(self, computing: float, waiting: float) -> tuple[str, str]:
+        """Return the limit for inefficient shards or for waiting, whichever costs a step more time. Empty if neither was measured."""
+        if self.whole_seconds and not self.is_whole:
+            sharded = median([step.whole / step.growth for step in self._steps])
+            slowdown = sharded / max(median(self.whole_seconds), 1e-9)
+            if slowdown >= MIN_SLOWDOWN and computing * (1 - 1 / slowdown) > waiting:
+                return "flat", FLAT.format(slowdown)
+        fraction = waiting / max(computing + waiting, 1e-9)
+        return ("waiting", WAITS.format(fraction)) if fraction >= MIN_WAITING else ("", "")
 
     def _is_latency_bound(self, computing: float, waiting: float) -> bool:
         # A ring has more hops with each machine. They only count for small vectors, whose bytes can't be the cause.

@@ -238,9 +238,9 @@ class StepDriver:
         if num_bytes and own.about.shapes:
             num_bytes = compressed_bytes(own.about.shapes, own.about.num_exact, self.steps.ratio)
         self.pace.round_trip = longest_round_trip(self._transport)
-        self.pace.add(
-            (self.now - asked_at) / (1 + max(num_alone, 0)), own.samples, done.sum.weight, num_bytes, own.seconds
-        )
+        waiting = (self.now - asked_at) / (1 + max(num_alone, 0))
+        size = max(done.sum.weight, own.about.batch_size) if own.about.batch_size > 0 else 0.0
+        self.pace.add(waiting, own.samples, done.sum.weight, num_bytes, own.seconds, size=size)
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name=name)

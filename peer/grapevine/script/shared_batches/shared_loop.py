@@ -257,7 +257,7 @@ class SplitLoop:
             self.pace.add_wait(waiting, 1, num_bytes)
             return
         is_replicated = self.batches.batch_size > 0 and total > max(own, self.batches.num_whole)
-        self.pace.add(waiting, own, total, num_bytes, is_replicated=is_replicated)
+        self.pace.add(waiting, own, total, num_bytes, is_replicated=is_replicated, size=self.batches.num_whole)
         self.pace.num_missing += max(self.batches.num_whole - total, 0.0)
         self._report_pace()
 
@@ -352,7 +352,7 @@ class SplitLoop:
         if is_alone and not self.gradients.is_in_step:
             # A machine that has left can have parts of batches that were fetched in advance.
             self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
-            self.pace.add(0.0, weight, weight)
+            self.pace.add(0.0, weight, weight, size=self.batches.num_whole)
         return is_alone
 
     def _step_alone(self, weight: float, kind: Callable[[], str] | None) -> bool:
