@@ -24,7 +24,7 @@ SLOWER: Final = 0.5
 WAITING: Final = 0.2
 #: A smaller slowdown of the shards, or a smaller fraction of waiting, explains nothing.
 MIN_SLOWDOWN: Final = 1.1
-MIN_WAITING: Final = 0.05
+MIN_WAITING: Final = 0.1
 #: Steps that take longer are not too short for several machines.
 SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.

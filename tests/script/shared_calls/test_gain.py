@@ -18,7 +18,7 @@ from grapevine.script.shared_calls.loading.skipping import LoaderHistory
 from grapevine.script.shared_calls.profile.advice import CURES
 from grapevine.script.shared_calls.profile.gain import Gain
 from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
+from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, UNCHECKED, Recipe
 from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
 from grapevine.system.loader_internals import fed_iterator
 
@@ -273,3 +273,14 @@ def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(
     )
     gain.interrupt()
     assert gain.saved_seconds is None
+
+
+@pytest.mark.parametrize("largest", ["whole 1", "whole 2"])
+def test_a_detector_with_unchecked_batches_gets_the_advice_of_its_failed_check(
+    clock: SimpleNamespace, largest: str
+) -> None:
+    first, later = kind_of(1, "Detector", ARGUMENTS), kind_of(2, "Detector", UNCHECKED)
+    gain = started(first, later)
+    first.last_step, gain.steps = 0, 99
+    make_step(gain, clock, {"whole 1": 1, "whole 2": 1, largest: 3})
+    assert f"Detector can't be divided: {ARGUMENTS}; " in gain.reason()

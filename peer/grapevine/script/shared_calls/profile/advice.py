@@ -76,13 +76,22 @@ class Advice(NamedTuple):
         name = causes[part](kind) if part in causes else _OF_PART.get(part, part)
         if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
             name = "saving"
-        outer = kind.outer or kind
+        outer = self._checked_variant(kind.outer or kind)
         is_hidden = name in _OF_INNER or (name, part) == ("trials", "whole")
         # If the inner modules pay, the remaining waits have the usual causes.
         if is_hidden and self._why_whole(outer) == "whole" and (part == "whole" or self.gain < WORTH_SUGGESTING):
             name, kind = "whole", outer
         share = parts[part] / self.sums["all"]
         return name, f"{share:.0%} of the steps' time goes to {TIME_PARTS[part]}: {self._cure(name, kind)}"
+
+    def _checked_variant(self, kind: Kind) -> Kind:
+        """Return a kind of the same model that has failed its check, unless this one is checked or another one has passed.
+
+        The batches of a detector differ in their numbers of boxes, so it has many kinds, and most of them are never checked."""
+        checked = [each for each in self.kinds if each.label == kind.label and not each.is_unchecked]
+        if kind.is_unchecked and checked and all(each.recipe and each.recipe.obstacle for each in checked):
+            return checked[0]
+        return kind
 
     def _largest_part(self, parts: dict[str, float], whole: Kind) -> str:
         """Return the part of the time that can shrink the most."""
@@ -127,7 +136,9 @@ class Advice(NamedTuple):
         return f", and waits for a DataLoader in {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
     def _why_whole(self, kind: Kind) -> str:
-        if kind.last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
+        unsharded = [each for each in self.kinds if each.label == kind.label and each.recipe and each.recipe.obstacle]
+        last_step = max(each.last_step for each in unsharded) if kind in unsharded else kind.last_step
+        if last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
             return "trials"
         if kind.recipe is None or kind.is_unchecked:
             return "trials"
