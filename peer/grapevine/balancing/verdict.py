@@ -16,8 +16,8 @@ def is_poor(gain: float, num_machines: int) -> bool:
 
 
 def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
-    """own, total: the samples of this machine and of all."""
-    share = f"; this one computed {own / total:.0%} of the samples" if num_machines > 1 and total else ""
+    """own, total: the samples of this machine and of all. `own` counts a sample twice if it was computed again."""
+    share = f"; this one computed {min(own / total, 1):.0%} of the samples" if num_machines > 1 and total else ""
     return f"{num_steps} step{'s' * (num_steps != 1)} in {seconds:.1f} s{share}"
 
 

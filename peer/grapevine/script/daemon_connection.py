@@ -36,7 +36,7 @@ from grapevine.system.own_process import print_notice
 #: If no machine has answered after this many seconds, a line informs the user.
 SILENT_SECONDS: Final = 30.0
 LENT: Final = "lent "
-DEPARTURES: Final = {"": "", "ended": "a peer has ended its script; ", "lost": "a peer is lost; "}
+DEPARTURES: Final = {"": "", "ended": "a peer has left; ", "lost": "a peer is lost; "}
 ROUNDED: Final = (
     "the machines exchange 8 bits for each value, to save time on slow links; --full-precision forbids this"
 )

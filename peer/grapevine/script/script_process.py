@@ -35,9 +35,10 @@ from grapevine.system.passed_signals import Receipts
 from grapevine.system.quick_imports import quick_imports
 
 try:
+    import_began = time.monotonic() - time.process_time()
     with quick_imports():
         import grapevine.system.torch_internals  # noqa: F401
-    import_seconds = time.process_time()  # a script needs them alone too
+    import_seconds = time.monotonic() - import_began  # a script needs them alone too
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 

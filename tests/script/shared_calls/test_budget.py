@@ -156,6 +156,18 @@ def test_a_changed_option_is_replicated_while_the_budget_is_overdrawn() -> None:
         assert cluster.num_divided == 3
 
 
+def test_the_token_count_of_a_trainer_causes_no_further_check() -> None:
+    class Model(Timed):
+        def forward(self, x: Tensor, num_items_in_batch: Any = 1) -> Tensor:
+            return super().forward(x).div(num_items_in_batch)
+
+    model, x = Model(), torch.randn(12, 4)
+    with on_a_budget() as cluster:
+        for count in (7, 9, 9, 9, 8):
+            model(x, num_items_in_batch=torch.tensor(count))
+    assert (cluster.num_divided, cluster.budget.spent) == (5, 0)
+
+
 def test_another_autograd_graph_is_replicated_while_the_budget_is_overdrawn() -> None:
     def forward(self: Any, x: Tensor) -> Any:
         z = self.net(x)

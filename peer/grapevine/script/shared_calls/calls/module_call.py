@@ -178,8 +178,10 @@ class ModuleCall(Work):
     def _numbers(self, watch: Watch) -> dict[Hashable, object]:
         assert self._arguments is not None
         numbers = watch.numbers(self._recipe.counters)
+        # Hugging Face's Trainer passes the number of tokens, which differs between batches and only scales the loss.
+        num_tokens = self._given[1].get("num_items_in_batch")
         for place, leaf in enumerate(self._arguments.leaves):
-            if type(leaf) is Tensor and leaf.is_cpu and not leaf.dim():
+            if type(leaf) is Tensor and leaf.is_cpu and not leaf.dim() and leaf is not num_tokens:
                 numbers[place] = leaf.item()
             elif isinstance(leaf, int | float):
                 numbers[place] = leaf

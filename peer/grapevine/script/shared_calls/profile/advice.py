@@ -145,7 +145,8 @@ class Advice(NamedTuple):
         if kind.recipe.obstacle or kind.is_whole:
             return "rows" if kind.recipe.obstacle == ONE_ROW else "whole"
         is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
-        obstacle = self.plan.obstacles.get(kind.number, "trials" if is_first else "late")
+        awaits_check = kind.doubts.is_urgent
+        obstacle = self.plan.obstacles.get(kind.number, "trials" if is_first or awaits_check else "late")
         has_few_bytes = obstacle == "short" or (obstacle == "gradients" and kind.costs.trained_bytes <= LARGE_BYTES)
         if has_few_bytes and is_latency_bound(kind.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
             return "latency"
