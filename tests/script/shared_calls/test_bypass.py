@@ -92,3 +92,19 @@ def test_calls_that_only_build_a_model_are_no_steps(uses_backward: bool) -> None
             loss = model(torch.randn(6, 4)).sum()
             loss.backward() if uses_backward else torch.autograd.grad(loss, [model.weight])
         assert exchanges.gain.steps == 5
+
+
+@pytest.mark.parametrize("num_passes", [1, 3])
+def test_steps_count_if_the_first_forward_pass_runs_in_a_closure(num_passes: int) -> None:
+    with imagined() as exchanges:
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+        def closure() -> float:
+            for _ in range(num_passes):
+                model(torch.randn(6, 4)).sum().backward()
+            return 0.0
+
+        for _ in range(5):
+            optimizer.step(closure)
+        assert exchanges.gain.steps == 5

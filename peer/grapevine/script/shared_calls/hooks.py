@@ -294,6 +294,12 @@ class Hooks:
         if self._has_pass:
             self._has_pass = False
 
+    def _forget_steps_without_optimizer(self) -> None:
+        """Count only optimizer steps. If the first forward pass runs in a closure, as in Lightning, `_before_step` misses that step."""
+        exchanges, _, forward = self.parts
+        if not forward.optimizers.all():
+            exchanges.gain.steps = 1 if self._stepped else 0
+
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, pending, forward = self._parts
@@ -304,8 +310,7 @@ class Hooks:
             pending.compressing.see_step(optimizer)
             self._replays.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
-            if not forward.optimizers.all():
-                exchanges.gain.steps = 0
+            self._forget_steps_without_optimizer()
             forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
             if not exchanges.is_exact:
@@ -323,6 +328,7 @@ class Hooks:
                 exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
             if exchanges.is_exact:
                 exchanges.gain.sheet.enter("script")
+            self._forget_steps_without_optimizer()
             exchanges.gain.steps += self._begins_step(optimizer)
             self._stepped[optimizer], self._num_passes = exchanges.gain.steps, 0
             exchanges.gain.step()
