@@ -168,6 +168,15 @@ def test_the_token_count_of_a_trainer_causes_no_further_check() -> None:
     assert (cluster.num_divided, cluster.budget.spent) == (5, 0)
 
 
+def test_a_model_that_has_failed_does_not_overdraw_the_budget_for_other_arguments() -> None:
+    model, x = habits.Around(lambda self, x, *_: self.net(x - x.mean(0)), net=Timed()), torch.randn(12, 4)
+    with on_a_budget() as cluster:
+        model(x)
+        for _ in range(3):
+            model(x, x)
+    assert (cluster.obstacles[:2], cluster.budget.spent) == ([MIXES, UNCHECKED], 0)
+
+
 def test_another_autograd_graph_is_replicated_while_the_budget_is_overdrawn() -> None:
     def forward(self: Any, x: Tensor) -> Any:
         z = self.net(x)

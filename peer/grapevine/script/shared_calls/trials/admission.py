@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 from weakref import WeakSet
@@ -18,7 +18,7 @@ from torch import nn
 from grapevine.protocols.shared_calls.messages import Position
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import UNCHECKED, UNCLEAR
+from grapevine.script.shared_calls.profile.recipe import ONE_ROW, UNCHECKED, UNCLEAR
 
 #: An inner module with this fraction of the parameters is the body of its model, as inside a wrapper that logs the loss.
 BODY: Final = 0.9
@@ -65,7 +65,8 @@ class Admission:
         is_queued = kind.is_unchecked and exchanges.is_nested
         if is_queued and self._refused_at.get(is_new) == call:
             return False
-        seconds = self._needed_seconds(kind, module, is_training=is_training)
+        may_overdraw = is_training and self._is_main(module) and not _has_failed_variant(kind, exchanges.gain.kinds)
+        seconds = self._needed_seconds(kind, is_training=is_training, may_overdraw=may_overdraw)
         # A checkpoint without decisions is from a version that ran all checks at once.
         proposal = not exchanges.is_exact or exchanges.budget.allows(time.monotonic(), seconds)
         is_admitted = exchanges.agree(f"check {kind.number}", proposal=proposal)
@@ -73,11 +74,11 @@ class Admission:
             self._refused_at[is_new] = call
         return is_admitted
 
-    def _needed_seconds(self, kind: Kind, module: nn.Module, *, is_training: bool) -> float:
+    def _needed_seconds(self, kind: Kind, *, is_training: bool, may_overdraw: bool) -> float:
         """Return the balance that a check needs. That is its expected duration, which is unknown in the first call."""
         if kind.recipe is None:
             return math.inf
-        if is_training and kind.recipe.obstacle in (UNCHECKED, UNCLEAR) and self._is_main(module):
+        if may_overdraw and kind.recipe.obstacle in (UNCHECKED, UNCLEAR):
             return 0.0  # it may overdraw the budget, because nearly all of the speedup depends on it
         if kind.is_unchecked:
             return kind.unchecked_seconds * (TRAINING_PASSES if is_training else EVALUATION_PASSES)
@@ -85,6 +86,16 @@ class Admission:
 
     def _is_main(self, module: nn.Module) -> bool:
         return not self._open or _size(module) >= BODY * _size(self._open[0])
+
+
+def _has_failed_variant(kind: Kind, kinds: Sequence[Kind]) -> bool:
+    """Return whether this model has failed a check with other arguments. A detector has many such variants, and all of them fail."""
+    return any(
+        (other.label, other.costs.trained_bytes) == (kind.label, kind.costs.trained_bytes)
+        and other.recipe is not None
+        and other.recipe.obstacle not in ("", UNCHECKED, UNCLEAR, ONE_ROW)
+        for other in kinds
+    )
 
 
 def _size(module: nn.Module) -> int:
