@@ -67,18 +67,21 @@ def test_checks_and_experiments_share_one_fraction_of_the_time() -> None:
         if budget.credit(now) >= 0.5:
             budget.lose(now, 0.5)
             lost += 0.5
-        assert budget.spent + lost <= 1.0 + EXPERIMENT_SECONDS + FRACTION * now + 1e-9
+        assert budget.spent + lost <= 1.0 + EXPERIMENT_SECONDS + 0.03 * now
     assert min(budget.spent, lost) > 9
+    assert budget.spent + lost < 0.025 * 1000, "separate budgets would allow 4 %"
 
 
 def test_neither_checks_nor_experiments_can_block_what_sharding_needs() -> None:
     checked, tried = TimeBudget(0.0, allowance=1.0), TimeBudget(0.0, allowance=1.0)
     checked.spend(50.0)
-    assert checked.credit(100.0) == EXPERIMENT_SECONDS
+    assert checked.credit(100.0) == EXPERIMENT_SECONDS + 1.0
     tried.spend(2.0)
     tried.lose(100.0, 50.0)
     assert not tried.allows(100.0, 0.1)
     assert tried.allows(100.0)
+    tried.lose(1000.0, 500.0)
+    assert tried.allows(1000.0, 8.0)
 
 
 def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> None:

@@ -37,7 +37,7 @@ class PipedInput:
         self._files: dict[Path, bytes] = {}
 
     def keep(self, folder: Path) -> None:
-        if not os.isatty(0):
+        if not (os.isatty(0) or stat.S_ISREG(os.fstat(0).st_mode)):  # a file is rewound instead
             self._files = {path.relative_to(folder): path.read_bytes() for path in folder.glob(f"{CHUNKS}*/*")}
 
     def restore(self, folder: Path) -> None:
@@ -72,15 +72,14 @@ def named_descriptors(words: Sequence[str]) -> list[int]:
     return found
 
 
-def reject_pipes(words: Sequence[str]) -> None:
-    """Raise ConfigError if an argument names a pipe other than a standard stream. Each worker would get only a part of its data."""
+def reject_pipes(words: Sequence[str], problem: str = "--local: several processes can't share") -> None:
+    """Raise ConfigError if an argument names a pipe other than a standard stream. Its data can be read only once."""
     for path in (word.split("=", 1)[-1] for word in words):
         with suppress(OSError):
             status = os.stat(path)
             if stat.S_ISFIFO(status.st_mode) and not any(os.path.samestat(status, os.fstat(each)) for each in range(3)):
                 raise ConfigError(
-                    f"--local: several processes can't share the pipe {path}. Use a file, or send the data to the standard "
-                    "input and pass /dev/stdin"
+                    f"{problem} the pipe {path}. Use a file, or send the data to the standard input and pass /dev/stdin"
                 )
 
 

@@ -96,6 +96,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         reject_pipes(words)
     rewind_input, piped = mark_input(), PipedInput()
     while isinstance(end := await _run_workers(request, words, piped, is_module=is_module, log_dir=log_dir), Reload):
+        reject_pipes(words, "the script must restart, and can't reread")
         print_notice(RESTART_WITHOUT_SKIPPING if request.splits_loader else RESTART_WITH_LOADING)
         loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
         request = request._replace(reloads={**request.reloads, loader: end.reason})

@@ -100,8 +100,9 @@ class ModelFiles(KeptFiles):
         if not is_binary(path):
             return True
         # If its evaluations have other results than in the run, the script writes its best model after another step.
-        earlier = self._earlier.namesake(path) or self._earlier.counterpart(path)
-        if earlier is not None and self._keeps(earlier):
+        for earlier in (self._earlier.namesake(path), self._earlier.counterpart(path)):
+            if earlier is None or not self._keeps(earlier):
+                continue
             with (
                 suppress(OSError),
                 earlier.open("rb") as old,

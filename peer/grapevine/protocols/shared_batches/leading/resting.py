@@ -220,7 +220,8 @@ class RestingMachines:
         """Return how many times as many samples a step has as the first ones, or 1 if it has fewer.
 
         The peers time only their first steps alone. A script can accumulate more batches later, as YOLO does after its warm-up."""
-        if step.number <= self._team.num_prefetched or not self._first_samples:
+        is_complete = all(slot in step.gradients for slot in self._working)
+        if is_complete and (step.number <= self._team.num_prefetched or not self._first_samples):
             self._first_samples = max([samples, *(each.about.batch_size for each in step.gradients.values())])
         return max(samples / self._first_samples, 1.0) if self._first_samples else 1.0
 

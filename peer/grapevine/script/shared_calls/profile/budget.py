@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Checks and experiments together may take this fraction of the elapsed time. Either can take longer than estimated, and the
-#: total should stay within 3 %.
+#: Checks and experiments together may take this fraction of the elapsed time. Each can always use half of it, so that neither
+#: starves the other. The total therefore stays within 3 %.
 FRACTION: Final = 0.02
 #: Checks may also take this many seconds, so that the checks of a small model need not wait.
 ALLOWANCE_SECONDS = 1.0
-#: Experiments may also lose this many seconds. Checks can't use them, so a module that has passed its check is always tried.
+#: Experiments may also lose this many seconds. Checks can't use them.
 EXPERIMENT_SECONDS: Final = 1.5
 
 
@@ -48,5 +48,5 @@ class TimeBudget:
 
 
 def _remainder(elapsed: float, taken: float) -> float:
-    """Return the common part of the budget, less the seconds that its other user has taken."""
-    return max(FRACTION * elapsed - max(taken, 0.0), 0.0)
+    """Return the common part of the budget, less the seconds that its other user has taken, but at least half."""
+    return max(FRACTION * elapsed - max(taken, 0.0), FRACTION * elapsed / 2)
