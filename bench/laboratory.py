@@ -1,6 +1,7 @@
-"""Compare all algorithms in all scenarios, in the simulator: seconds to a target loss, accuracy and bytes.
+"""Compare all algorithms in the simulator: seconds to a target loss, accuracy and bytes.
 
     python bench/laboratory.py [--seeds 3] [--processes 2] [--out bench/results/laboratory.json]   # simulate the missing runs
+    python bench/laboratory.py --scenarios exp pareto   # add scenarios to the three that the docs show
     python bench/laboratory.py --write       # only write the tables of the finished runs
     python bench/laboratory.py --check       # exit with code 1 if the table in docs/reference/results.md does not match the finished runs
 
@@ -160,12 +161,17 @@ def open_results(out: Path) -> ResultFile:
     )
 
 
-def measure(saved: ResultFile, seeds: int, processes: int) -> None:
+def measure(saved: ResultFile, seeds: int, processes: int, scenarios: Sequence[str]) -> None:
     pairs = [(row, partition) for partition in PARTITIONS for row in ROWS]
     saved.complete({sweep_key(*pair): (sweep, pair) for pair in pairs}, processes)
     rates = {pair: chosen_lr(saved.runs, *pair) for pair in pairs}
-    cells = [(row, p, s, seed) for seed in range(seeds) for s in SCENARIOS for row, p in pairs]
+    cells = [(row, p, s, seed) for seed in range(seeds) for s in scenarios for row, p in pairs]
     saved.complete({run_key(*cell): (run, (*cell, rates[cell[:2]])) for cell in cells}, processes)
+
+
+def scenarios_in(runs: Runs) -> list[str]:
+    """Return the scenarios that have finished runs."""
+    return [scenario for scenario in SCENARIOS if any(f"; {scenario}; " in key for key in runs)]
 
 
 def cell_runs(runs: Runs, row: str, partition: str, scenario: str) -> list[Mapping[str, Any]]:
@@ -182,7 +188,7 @@ def numbers(cell: Sequence[Mapping[str, Any]], name: str, default: float) -> lis
 def seconds(runs: Runs, row: str, partition: str) -> list[float]:
     """Return how many seconds a row of the table needs to reach the target loss in each scenario. Each value is the median over the seeds,
     and infinite if most of them did not reach it."""
-    cells = (cell_runs(runs, row, partition, scenario) for scenario in SCENARIOS)
+    cells = (cell_runs(runs, row, partition, scenario) for scenario in scenarios_in(runs))
     return [median(numbers(cell, "seconds_to_target", math.inf)) for cell in cells]
 
 
@@ -199,9 +205,9 @@ def measured_rows(runs: Runs, partition: str) -> list[str]:
 
     def order(row: str) -> tuple[int, float]:
         reached = [s for s in seconds(runs, row, partition) if s < math.inf]
-        return len(SCENARIOS) - len(reached), math.exp(fmean(map(math.log, reached))) if reached else math.inf
+        return len(scenarios_in(runs)) - len(reached), math.exp(fmean(map(math.log, reached))) if reached else math.inf
 
-    return sorted((r for r in ROWS if all(cell_runs(runs, r, partition, s) for s in SCENARIOS)), key=order)
+    return sorted((r for r in ROWS if all(cell_runs(runs, r, partition, s) for s in scenarios_in(runs))), key=order)
 
 
 def seconds_text(cell: Sequence[Mapping[str, Any]]) -> str:
@@ -217,7 +223,7 @@ def line(runs: Runs, row: str, partition: str) -> tuple[list[str], list[float]]:
     """Return a row of the table twice: its cells as texts, and as numbers with which the best row of each column is found.
 
     A smaller number is better, so accuracies are negative."""
-    cells = [cell_runs(runs, row, partition, scenario) for scenario in SCENARIOS]
+    cells = [cell_runs(runs, row, partition, scenario) for scenario in scenarios_in(runs)]
     accuracy = median(median(numbers(cell, "test_accuracy", 0)) for cell in cells)
     worst = min(median(numbers(cell, "worst_peer_test_accuracy", 0)) for cell in cells)
     sent = [run["bytes_sent"] / PEERS / 1e6 for cell in cells for run in cell if run["seconds_to_target"] is not None]
@@ -231,8 +237,8 @@ def line(runs: Runs, row: str, partition: str) -> tuple[list[str], list[float]]:
 def table(runs: Runs, partition: str) -> Iterator[str]:
     """Yield the lines of a Markdown table with all results for one partition of the data. The best value of each column is bold."""
     lines = {row: line(runs, row, partition) for row in measured_rows(runs, partition)}
-    yield f"| {partition} | lr | {' | '.join(SCENARIOS)} | mean | accuracy | worst peer | MB |"
-    yield "|---" * (len(SCENARIOS) + 6) + "|"
+    yield f"| {partition} | lr | {' | '.join(scenarios_in(runs))} | mean | accuracy | worst peer | MB |"
+    yield "|---" * (len(scenarios_in(runs)) + 6) + "|"
     for row, (texts, values) in lines.items():
         least = [min(column) for column in zip(*(v for _, v in lines.values()), strict=True)]
         marked = [f"**{t}**" if v == b and v < math.inf else t for t, v, b in zip(texts, values, least, strict=True)]
@@ -270,11 +276,15 @@ def all_tables(runs: Runs) -> str:
 def seeds_sentence(runs: Runs) -> str:
     """Return a sentence that says over how many seeds the medians in the tables were computed."""
     cells = {
-        (s, len(cell_runs(runs, row, p, s))) for p in PARTITIONS for row in measured_rows(runs, p) for s in SCENARIOS
+        (s, len(cell_runs(runs, row, p, s)))
+        for p in PARTITIONS
+        for row in measured_rows(runs, p)
+        for s in scenarios_in(runs)
     }
     counts = sorted({count for _, count in cells}, reverse=True)
     parts = [
-        f"{n} {'seeds' if n > 1 else 'seed'} ({', '.join(s for s in SCENARIOS if (s, n) in cells)})" for n in counts
+        f"{n} {'seeds' if n > 1 else 'seed'} ({', '.join(s for s in scenarios_in(runs) if (s, n) in cells)})"
+        for n in counts
     ]
     return f"Medians are over {counts[0]} seeds." if len(counts) == 1 else f"Medians are over {', '.join(parts)}."
 
@@ -298,6 +308,7 @@ def check(runs: Runs) -> str | None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SHOWN)
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--out", type=Path, default=Path(__file__).parent / "results" / "laboratory.json")
     only = parser.add_mutually_exclusive_group()
@@ -308,7 +319,7 @@ def main() -> None:
     if a.check:
         sys.exit(check(results.runs))
     if not a.write:
-        measure(results, a.seeds, a.processes)
+        measure(results, a.seeds, a.processes, a.scenarios)
     PAGE.write_text(updated_page(results.runs))
     print(all_tables(results.runs))
 
