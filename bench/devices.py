@@ -112,7 +112,7 @@ def main() -> None:
     parser.add_argument("--accelerator", action="store_true")
     parser.add_argument("--insert", action="store_true", help="also write the table into the docs")
     given = parser.parse_args()
-    lines = [f"| a step, {time.strftime('%Y-%m-%d')} | Grapevine | reference | times as fast |", "|---|--:|--:|--:|"]
+    lines = [f"| a step, {time.strftime('%Y-%m-%d')} | Grapevine | reference | speedup |", "|---|--:|--:|--:|"]
     print(*lines, sep="\n")
     for rows in [on_accelerators] if given.accelerator else [CASES[name] for name in given.only]:
         for case, own, reference, ratio in rows():

@@ -3,7 +3,7 @@
     python bench/goals.py                                   # execute the runs that the result file lacks, then print the tables
     python bench/goals.py --only race --repeats 1           # one case; a later command can add repetitions
     python bench/goals.py --only scripts --scripts FOLDER   # your own scripts: see own_scripts.py
-    python bench/goals.py --repeats 0 --insert              # only write the tables into docs/reference/results.md
+    python bench/goals.py --repeats 0                       # only print the stored results
 
 It needs root, and the Debian packages iproute2 and dataset-fashion-mnist. The machine should do nothing else.
 """
@@ -24,7 +24,6 @@ from statistics import StatisticsError
 from support import own_scripts, slow_links
 from support.goal_cases import CASES, STEADY, Case, Results, median, scripts_case
 from support.result_file import ResultFile
-from support.results_page import insert
 from support.runs import HERE, Result, Run, execute, key
 
 FIGURES = {"seconds": "{:.3g} s", "whole": "{:.1f} s", "loss": "{:.4f}"}
@@ -100,9 +99,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--scripts", type=Path, metavar="FOLDER", help="has a subfolder for each of your scripts")
     parser.add_argument("--two-threads", action="store_true", help="also run your scripts alone with two threads")
     parser.add_argument("--out", type=Path, default=HERE / "results" / "goals.json")
-    purpose = parser.add_mutually_exclusive_group()
-    purpose.add_argument("--insert", action="store_true", help="write the tables of all cases into the docs")
-    purpose.add_argument("--quick", action="store_true", help="test the benchmark with few steps; store nothing")
+    parser.add_argument("--quick", action="store_true", help="test the benchmark with few steps; store nothing")
     given = parser.parse_args()
     if given.scripts and not any(given.scripts.glob("*/command")):
         parser.error(f"no subfolder of {given.scripts} has a file `command`")
@@ -133,8 +130,6 @@ def main() -> None:
             else:
                 num_failed += 1
     print(tables({name: cases[name] for name in given.only}, file.runs))
-    if given.insert:
-        insert("goals", tables(cases, file.runs))
     if num_failed:
         raise SystemExit(f"{num_failed} runs have failed, and the tables lack them")
 

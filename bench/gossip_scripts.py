@@ -117,7 +117,7 @@ def seconds_to(target: str, results: Sequence[Result]) -> float | None:
 
 
 def against(seconds: float | None, reference: float | None) -> str:
-    """Return a duration, and how many times as soon as the reference it ends."""
+    """Return a duration, and its speedup over the reference."""
     if seconds is None:
         return "not reached"
     return f"{seconds:.1f} s ({reference / seconds:.2f})" if reference and seconds else f"{seconds:.1f} s"
@@ -125,7 +125,7 @@ def against(seconds: float | None, reference: float | None) -> str:
 
 def timed_head(part: Part) -> list[str]:
     losses = [f"to loss {target}" for target in targets_of(part)]
-    return [f"{part.title} (times as soon)", "a step", *losses, "whole command", "final loss"]
+    return [f"{part.title} (speedup)", "step", *losses, "whole command", "final loss"]
 
 
 def timed_row(part: Part, name: str, results: Sequence[Result], reference: Sequence[Result]) -> list[str]:
@@ -191,7 +191,7 @@ PARTS = {
         execute=execute_briefly,
     ),
     "delays": Part(
-        "8 machines with random delays",
+        "8 peers with random delays",
         [
             Run(name_of(options + closing), DELAYS, machines=8, options=options + closing)
             for options in DELAYS_OPTIONS

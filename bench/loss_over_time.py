@@ -95,7 +95,7 @@ def evaluate(folder: Path, began: float) -> list[tuple[int, float, float]]:
 
 def table(results: Mapping[str, Result]) -> str:
     date, alone = max(each["date"] for each in results.values()), results["one machine"]["whole"]
-    lines = [f"| one run each, {date} | steps | whole command | times as soon | test loss |", "|---|--:|--:|--:|--:|"]
+    lines = [f"| one run each, {date} | steps | whole command | speedup | test loss |", "|---|--:|--:|--:|--:|"]
     for run in RUNS:
         whole, (steps, _, loss) = results[run.name]["whole"], results[run.name]["curve"][-1]
         cells = f"{whole:.0f} s | {alone / whole:.2f}" if whole else f"stopped at {MAX_SECONDS:.0f} s | –"

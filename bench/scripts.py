@@ -31,35 +31,30 @@ from support.tables import Part, main, median
 
 
 def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the duration of each run, and how many times as fast as the first one it is.
-
-    `summary` is the gain that Grapevine has printed, and `stopwatch` the measured one from the first step to the last.
+    """Return a table with the duration of each run, and its speedup over the first one.
 
     The speed of the computer changes over minutes, so each run is compared with the first one of the same repetition."""
     lines = [
-        f"| {part.title} | training | times as fast | summary, stopwatch | final loss | with start |",
-        "|---|--:|--:|--:|--:|--:|",
+        f"| {part.title} | steady state (speedup) | whole command (speedup) | final loss |",
+        "|---|--:|--:|--:|",
     ]
     for run, found in zip(part.runs, results, strict=True):
         seconds, loss, whole = (median(found, name) for name in ("seconds", "loss", "whole"))
         gains = [first["seconds"] / one["seconds"] for first, one in zip(results[0], found, strict=False)]
         if not gains:
-            lines.append(f"| {run.name} | – | – | | – | – |")
+            lines.append(f"| {run.name} | – | – | – |")
             continue
-        pairs = [
-            (one["gain"], first["all"] / one["all"])
-            for first, one in zip(results[0], found, strict=False)
-            if {"gain", "all"} <= {*one}
-        ]
-        checked = "{:.1f}, {:.2f}".format(*pairs[0]) if pairs else ""
-        cells = f"{seconds:.1f} s | {statistics.median(gains):.2f} | {checked} | {loss:.4f} | {whole:.0f} s"
+        command = statistics.median(
+            first["whole"] / one["whole"] for first, one in zip(results[0], found, strict=False)
+        )
+        cells = f"{seconds:.1f} s ({statistics.median(gains):.2f}) | {whole:.0f} s ({command:.2f}) | {loss:.4f}"
         lines.append(f"| {run.name} | {cells} |")
     return "\n".join(lines)
 
 
 def parts_of_speeds(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the part of the sum of all speeds that the machines reach together."""
-    head = "times as fast as the fastest | part of the sum of the speeds | the same with DDP, calculated"
+    head = "speedup over the fastest | fraction of the total throughput | the same with DDP, calculated"
     lines = [f"| {part.title} | {head} |", "|---|--:|--:|--:|"]
     for run, found in zip(part.runs, results, strict=True):
         lines += [f"| {run.name} | {one['gain']:.2f} | {one['part']:.2f} | {one['blocking']:.2f} |" for one in found]
@@ -88,7 +83,7 @@ def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
 def joins(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the time from the first call of a late machine's model to its first shard."""
     lines = [
-        f"| {part.title} | training | it takes part after | final loss, first and late machine |",
+        f"| {part.title} | training | it takes part after | final loss, first and late peer |",
         "|---|--:|--:|--:|",
     ]
     for run, found in zip(part.runs, results, strict=True):
@@ -116,30 +111,30 @@ def both_ways(script: str, machines: int) -> list[Run]:
     """Return the runs of a script alone, with Grapevine and with DDP."""
     return [
         Run("one machine alone", script, "alone"),
-        Run(f"{machines} machines", script, machines=machines),
-        Run(f"{machines} machines, torch DDP", script, "ddp", machines),
+        Run(f"{machines} peers", script, machines=machines),
+        Run(f"{machines} peers, torch DDP", script, "ddp", machines),
     ]
 
 
 PARTS = {
     "loop": Part(
-        "own loop with validation, 2 ms a sample",
+        "steps of 0.13 s, with validation",
         [
             *both_ways(LOOP, 2),
             *both_ways(LOOP, 4)[1:],
-            Run("4 machines, one 10x slower", ONE_SLOW, machines=4),
-            Run("4 machines, one 10x slower, torch DDP", ONE_SLOW.replace("--machine {peer} ", ""), "ddp", 4),
-            Run("the same without the slow machine", LOOP, machines=3),
-            Run("the same without the slow machine, torch DDP", LOOP, "ddp", 3),
+            Run("4 peers, one 10x slower", ONE_SLOW, machines=4),
+            Run("4 peers, one 10x slower, torch DDP", ONE_SLOW.replace("--machine {peer} ", ""), "ddp", 4),
+            Run("3 peers, without the straggler", LOOP, machines=3),
+            Run("3 peers, without the straggler, torch DDP", LOOP, "ddp", 3),
         ],
         times,
     ),
     "pause": Part(
-        f"one of 4 machines is paused for {PAUSE_SECONDS:g} s",
+        f"one of 4 peers is paused for {PAUSE_SECONDS:g} s",
         [
-            Run("4 machines", PAUSED, machines=4),
+            Run("4 peers", PAUSED, machines=4),
             Run("Grapevine", PAUSED, machines=4, fault="pause"),
-            Run("4 machines, torch DDP", PAUSED, "ddp", 4),
+            Run("4 peers, torch DDP", PAUSED, "ddp", 4),
             Run("torch DDP", PAUSED, "ddp", 4, fault="pause"),
         ],
         pauses,
@@ -148,15 +143,15 @@ PARTS = {
         "loading takes half of the time",
         [
             Run("one machine alone", LOADING, "alone"),
-            Run("4 machines", LOADING, machines=4),
-            Run("4 machines, `--split loader`", LOADING, machines=4, options="--split loader"),
-            Run("4 machines, torch DDP", LOADING, "ddp", 4),
+            Run("4 peers", LOADING, machines=4),
+            Run("4 peers, `--split loader`", LOADING, machines=4, options="--split loader"),
+            Run("4 peers, torch DDP", LOADING, "ddp", 4),
         ],
         times,
     ),
     "join": Part(
-        "a machine joins at half of the steps",
-        [Run("2 machines and a late one", LONG, "links", 2, fault="join")],
+        "a peer joins halfway",
+        [Run("2 peers and a late one", LONG, "links", 2, fault="join")],
         joins,
         repeats=1,
     ),
@@ -176,14 +171,14 @@ PARTS = {
         f"links of {MBIT} Mbit/s, 1M parameters, steps of 0.5 s",
         [
             Run("one machine alone", LINKS_1M, "alone"),
-            Run("4 machines", LINKS_1M, "slow links", 4),
-            Run("4 machines, torch DDP", LINKS_1M, "ddp, slow links", 4),
+            Run("4 peers", LINKS_1M, "slow links", 4),
+            Run("4 peers, torch DDP", LINKS_1M, "ddp, slow links", 4),
         ],
         times,
     ),
     "simulator": Part(
         "simulator, speeds of 1 to 10",
-        [Run(f"{peers} machines", f"simulated.py --peers {peers}", "alone") for peers in (2, 4, 8, 16, 32, 64)],
+        [Run(f"{peers} peers", f"simulated.py --peers {peers}", "alone") for peers in (2, 4, 8, 16, 32, 64)],
         parts_of_speeds,
         repeats=1,  # every run has the same result
     ),

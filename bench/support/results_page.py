@@ -1,16 +1,19 @@
-"""The page docs/reference/results.md, into which benchmarks write their tables."""
+"""The two pages into which benchmarks write their tables: the results for users, and the detailed studies."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "results.md"
+ROOT = Path(__file__).parents[2]
+PAGES = ROOT / "docs" / "reference" / "results.md", ROOT / "bench" / "studies.md"
 
 
 def insert(name: str, text: str) -> None:
-    """Write `text` into the page, in place of the text between `<!-- NAME -->` and `<!-- end of NAME -->`."""
-    before, start, rest = PAGE.read_text().partition(f"<!-- {name} -->\n")
-    _, end, after = rest.partition(f"<!-- end of {name} -->")
-    if not start or not end:
-        raise SystemExit(f"{PAGE} has no place for the table: <!-- {name} --> and <!-- end of {name} -->")
-    PAGE.write_text(f"{before}{start}\n{text}\n\n{end}{after}")
+    """Replace the text between `<!-- NAME -->` and `<!-- end of NAME -->`, on the page that has these markers."""
+    for page in PAGES:
+        before, start, rest = page.read_text().partition(f"<!-- {name} -->\n")
+        _, end, after = rest.partition(f"<!-- end of {name} -->")
+        if start and end:
+            page.write_text(f"{before}{start}\n{text}\n\n{end}{after}")
+            return
+    raise SystemExit(f"no page has a place for the table: <!-- {name} --> and <!-- end of {name} -->")

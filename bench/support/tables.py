@@ -71,7 +71,7 @@ def tables(saved: dict[str, Result], parts: Sequence[Part]) -> str:
 
 
 def main(benchmark: str, description: str | None, parts: Mapping[str, Part]) -> None:
-    """Run the command of a benchmark. benchmark: the name of its result file, and of its place in the page of results."""
+    """Run the command of a benchmark. benchmark: the name of its result file, and of its markers in the pages of results."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=list(parts), default=list(parts), metavar="PART")
     parser.add_argument(
@@ -91,4 +91,5 @@ def main(benchmark: str, description: str | None, parts: Mapping[str, Part]) -> 
                 measure(file.runs, file.add, parts[name], a)
     print(f"\n{tables(file.runs, [parts[name] for name in a.only])}")
     if a.insert:
-        insert(benchmark, tables(file.runs, list(parts.values())))
+        for name in a.only:
+            insert(f"{benchmark} {name}", tables(file.runs, [parts[name]]))
