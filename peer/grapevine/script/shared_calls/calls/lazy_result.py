@@ -68,7 +68,10 @@ RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 OWN_ATTRIBUTES: Final = {"call", "output", "tokens", "_plain", "_kept", "_whole", "_gathered", "_origin"}
 #: A function of a result is gathered at once if it has at most so many bytes.
 SMALL_BYTES: Final = 1 << 17
-OLD_WEIGHTS: Final = "the script reads a large result of the last step of its fast-forward, so its figures for this one batch may be wrong"
+OLD_WEIGHTS: Final = (
+    "the script reads a large model output from the last step that this peer fast-forwarded through, "
+    "so its metrics for this one batch may be wrong"
+)
 
 
 def _zeros_like(like: Tensor) -> Tensor:

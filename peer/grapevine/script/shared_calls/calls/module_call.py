@@ -60,7 +60,8 @@ AGREEMENT: Final = 1e-9
 #: A batch gets a trial if it has more than so many times the rows of the last trial.
 GROWTH: Final = 1.25
 FAILED: Final = (
-    "warning: {} is no longer divided, because {}. Since step {}, the result may differ from that of one machine"
+    "warning: the forward pass of {} is replicated from now on, because {}. "
+    "Since step {}, the result may differ from that of a single machine"
 )
 
 

@@ -32,7 +32,7 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import call_module, next_node_number, version_of, with_torch_function
 
 STALE: Final = (
-    "this machine must compute rows of a call again, but the script has changed the weights since that call; read its results and "
+    "this peer must recompute a shard, but the script changed the weights after the forward pass; read the model's outputs and "
     "gradients before you change the weights, or use --split loader"
 )
 

@@ -31,7 +31,7 @@ MARKED_SECONDS: Final = 0.02
 #: The name of a call in the log ends with this text if it was bypassed (profile/bypass.py).
 BYPASSED: Final = " bypassed"
 NO_MEMORY: Final = (
-    "warning: the device has no memory for {} samples of {}; this machine computes at most {} from now on"
+    "warning: the device ran out of memory for {} samples of {}; this peer's shards have at most {} samples from now on"
 )
 
 

@@ -59,7 +59,7 @@ class Run(NamedTuple):
 
 
 def _needs_graph(_: object) -> NoReturn:
-    raise RuntimeError("the trial has not saved the tensors for a backward pass")
+    raise RuntimeError("the shardability check has no saved tensors for a backward pass")
 
 
 class Sandbox:

@@ -42,8 +42,8 @@ LIBRARIES: Final = (
 #: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
 SCRATCH: Final = "bitsandbytes."
 SPOILED: Final = (
-    "the model has begun to change a parameter or a large buffer during its call, after this call was divided; "
-    "make this change outside the call, or use --split loader"
+    "the model modified a parameter or a large buffer during a sharded forward pass, and Grapevine can't undo that; "
+    "make this change outside the forward pass, or use --split loader"
 )
 _CONTAINERS: Final = (dict, list, set, deque)
 _SWITCHES: Final = frozenset({bool, int, float, str, type(None)})
