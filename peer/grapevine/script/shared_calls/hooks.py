@@ -61,11 +61,11 @@ from grapevine.system.torch_internals import (
 )
 from grapevine.training.devices import has_streams, is_supported
 
-#: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
+#: The maximum number of call signatures per module. Additional ones run as they would without Grapevine.
 MAX_KINDS = 64
-#: So many first calls of a model show whether the script changes weights between its backward pass and its step.
+#: For this many forward passes of a new signature, check whether the script changes weights between `backward` and the optimizer step.
 WATCHED_CALLS = 3
-#: So many optimizers, each with its own backward pass, can make the first step together.
+#: Up to this many optimizers, each with its own backward pass, can share the first training step.
 MAX_OPTIMIZERS = 4
 
 
@@ -78,34 +78,40 @@ class Hooks:
         self.has_trained = False
         self.is_active = False
         self.skipping: Skipping | None = None
-        self._connect, self._group, self._network = connect, group, network
+        self._connect = connect
+        self._group = group
+        self._network = network
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
-        self._unread, self._replays = UnreadCalls(), Replays()
+        self._unread = UnreadCalls()
+        self._replays = Replays()
         self._admission = Admission()
         self._placeholders = Placeholders()
         self._updates = SkippedUpdates(self._placeholders)
-        self._weights: bytes | None = None  # samples, after the last backward pass
-        self._is_new = False  # the kind of the last call
+        self._weights: bytes | None = None  # a few elements of the weights, read after the last backward pass
+        self._is_new = False  # whether the last forward pass was among the first WATCHED_CALLS of its signature
         self._loss: Tensor | None = None
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
         self._knows_trainer = False
         self._step_began_at = 0.0
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
-        self._has_pass: bool | None = None  # since the last step of a script without an optimizer; None: never
-        self._num_passes = 0  # since the last step of an optimizer
-        self._last_pass: tuple[Stopwatch, float] | None = None  # of whole calls, and the seconds of the host in it
-        self.has_partial_loss = False  # whether `loss` is that of one of several backward passes
+        # Without an optimizer: whether `backward` ran since the last step. None if it never ran.
+        self._has_pass: bool | None = None
+        self._num_passes = 0  # since the last optimizer step
+        # The device timer and the host time in seconds of the last replicated backward pass.
+        self._last_pass: tuple[Stopwatch, float] | None = None
+        self.has_partial_loss = False
 
     @property
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
         if self._parts is None:
             exchanges = self._connect()
             pending = PendingGradients(exchanges, self._group, self._network, self._placeholders)
-            self._parts = exchanges, pending, FastForward(exchanges)
-            self._parts[2].before_load = self._end_fast_forward
-            self._patches.callback(self._parts[2].close_progress)
+            forward = FastForward(exchanges)
+            self._parts = exchanges, pending, forward
+            forward.before_load = self._end_fast_forward
+            self._patches.callback(forward.close_progress)
         return self._parts
 
     @property
@@ -115,7 +121,8 @@ class Hooks:
     @contextmanager
     def active(self) -> Iterator[None]:
         """Share the calls inside a `with` block."""
-        os.register_at_fork(after_in_child=self._stop) if hasattr(os, "register_at_fork") else None
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._stop)
         with self._patches as patches:
             patches.enter_context(patched(nn.Module, "__call__", self._calling))
             patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
@@ -156,25 +163,29 @@ class Hooks:
         return self.is_active and exchanges.link.is_idle and exchanges.is_outside() and not exchanges.is_nested
 
     def current_reads(self) -> Reads | None:
-        if self._parts is None or not (self.has_trained and self._is_outside()) or self._parts[0].is_nested:
+        if self._parts is None or not (self.has_trained and self._is_outside()):
             return None
-        return self._parts[2].reads
+        exchanges, _, forward = self._parts
+        return None if exchanges.is_nested else forward.reads
 
     def current_skipping(self) -> Skipping | None:
         """Batches are logged wherever reads are."""
         return None if self.current_reads() is None else self.skipping
 
-    # calls
+    # Forward passes
 
     def _calling(self, call: Method) -> Method:
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or not self._is_outside() or not _can_be_shared(module):
                 return call(module, *args, **options)
-            if self.skipping is not None and (placeholders := self.skipping.placeholders_in((args, options))):
-                with passed_to_model(placeholders):
-                    return __call__(module, *args, **options)
-            if (scope := join_scope()) is not None and not scope.shares_call(module):
-                if scope.has_trained_part(module):  # the calls of this part are shared
+            if self.skipping is not None:
+                placeholders = self.skipping.placeholders_in((args, options))
+                if placeholders:
+                    with passed_to_model(placeholders):
+                        return __call__(module, *args, **options)
+            scope = join_scope()
+            if scope is not None and not scope.shares_call(module):
+                if scope.has_trained_part(module):  # this hook intercepts the trained submodule instead
                     return call(module, *args, **options)
                 return self._call_privately(scope, call, module, args, options)
             if (work := self._work(module, args, options)) is None:
@@ -199,7 +210,8 @@ class Hooks:
         return result
 
     def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
-        given, arguments = (args, options), None
+        given = args, options
+        arguments = None
         with suppress(Opaque):
             arguments = take_apart(given)
         leaves = [] if arguments is None else arguments.leaves
@@ -212,7 +224,9 @@ class Hooks:
         key = module.training, is_training, arguments and _pattern(arguments)
         subclasses = _subclasses(arguments)
         kind = self._kinds.get(id(module), {}).get((key, subclasses))
-        if (kind := kind or self._new_kind(module, key, subclasses, is_training=is_training)) is None:
+        if kind is None:
+            kind = self._new_kind(module, key, subclasses, is_training=is_training)
+        if kind is None:
             return None
         exchanges, pending, forward = self.parts
         arguments = arguments and unwrapped(arguments)
@@ -232,10 +246,8 @@ class Hooks:
         self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
     ) -> Kind | None:
         parameters = list((model or owner).parameters())
-        if (
-            any(is_lazy(each) or each.is_meta for each in parameters)
-            or len(self._kinds.get(id(owner), ())) >= MAX_KINDS
-        ):
+        is_uninitialized = any(is_lazy(each) or each.is_meta for each in parameters)
+        if is_uninitialized or len(self._kinds.get(id(owner), ())) >= MAX_KINDS:
             return None
         exchanges, _, forward = self.parts
         if id(owner) not in self._kinds:
@@ -244,7 +256,7 @@ class Hooks:
         forward.modules.forget_dead()  # a script can create a loss module in each step
         forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
-        # Subclasses are part of the number only where they tell two kinds apart, because the numbers in older checkpoints lack them.
+        # The hash includes tensor subclasses only if they distinguish two signatures, because the hashes in older checkpoints lack them.
         is_variant = any(other == key for other, _ in self._kinds.get(id(owner), ()))
         number = number_of(label, [tuple(each.shape) for each in parameters], (key, subclasses) if is_variant else key)
         kind = Kind(number, label, exchanges.gain.steps)
@@ -283,7 +295,7 @@ class Hooks:
         forward.before_call(position, is_between_passes=not pending)
         return carry_out(work, position)
 
-    # steps
+    # Backward passes and optimizer steps
 
     def _begin_step_without_optimizer(self) -> None:
         """Count a training call as a step, unless the script uses `backward` and has not called it since the last one."""
@@ -303,8 +315,9 @@ class Hooks:
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, pending, forward = self._parts
-            # Rows that are computed again need the weights of their call.
-            pending.is_eager |= self._weights is not None and self._weights != self._sample_weights()
+            # Recomputing a shard needs the weights of its forward pass. If the script changes them early, all-reduce after each `backward`.
+            if self._weights is not None and self._weights != self._sample_weights():
+                pending.is_eager = True
             self._weights = None
             pending.step()
             pending.compressing.see_step(optimizer)
@@ -322,15 +335,16 @@ class Hooks:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, _, forward = self._parts
             self._updates.after_step()
-            if exchanges.link.view.plan.teams and not all(
-                each.is_cpu for each in optimizer.param_groups[0]["params"][:1]
-            ):
+            is_sharding = bool(exchanges.link.view.plan.teams)
+            if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
                 exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
             if exchanges.is_exact:
                 exchanges.gain.sheet.enter("script")
             self._forget_steps_without_optimizer()
-            exchanges.gain.steps += self._begins_step(optimizer)
-            self._stepped[optimizer], self._num_passes = exchanges.gain.steps, 0
+            if self._begins_step(optimizer):
+                exchanges.gain.steps += 1
+            self._stepped[optimizer] = exchanges.gain.steps
+            self._num_passes = 0
             exchanges.gain.step()
             with exchanges.gain.sheet.on("sharing"):
                 forward.after_step(optimizer)
@@ -349,53 +363,63 @@ class Hooks:
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
         """Several optimizers make one step together, until one of them repeats. A later new optimizer begins another training."""
-        steps = self.parts[0].gain.steps
+        exchanges, _, forward = self.parts
+        steps = exchanges.gain.steps
         if optimizer in self._stepped:
             return self._stepped[optimizer] == steps
-        is_later = steps > 1 or len(self.parts[2].optimizers.all()) > MAX_OPTIMIZERS
+        is_later = steps > 1 or len(forward.optimizers.all()) > MAX_OPTIMIZERS
         return not steps or (is_later and self._num_passes > 0)
 
     @contextmanager
     def _timed_pass(self, loss: Any) -> Iterator[None]:
         """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
-        gain = self.parts[0].gain
-        self.has_partial_loss, self._num_passes = self._num_passes > 0, self._num_passes + 1
-        if self._has_pass is None and not self.parts[2].optimizers.all():
+        exchanges, _, forward = self.parts
+        gain = exchanges.gain
+        self.has_partial_loss = self._num_passes > 0
+        self._num_passes += 1
+        if self._has_pass is None and not forward.optimizers.all():
             gain.steps = min(gain.steps, 1)  # the earlier calls have only built the model, as in Keras
         self._has_pass = True
         if not gain.whole_calls:
             yield
             return
-        before, queued = gain.sheet.read(), 0.0
+        before = gain.sheet.read()
+        queued = 0.0
         account = max(map(whole_account, gain.whole_calls), key=before.__getitem__)
         is_queued = type(loss) is Tensor and has_streams(loss.device)
-        began, stopwatch = time.monotonic(), Stopwatch(loss.device) if is_queued else None
+        began = time.monotonic()
+        stopwatch = Stopwatch(loss.device) if is_queued else None
         with gain.sheet.on(account):
             yield
         if stopwatch is not None:
             stopwatch.stop()
-            # Reading this stopwatch would wait for the device, so the pass before stands for this one.
-            if self._last_pass is not None and self._last_pass[0].has_ended():
-                gain.sheet.queue(account, queued := max(self._last_pass[0].seconds() - self._last_pass[1], 0.0))
+            # Reading this stopwatch would synchronize the device, so use the previous pass as an estimate.
+            if self._last_pass is not None:
+                last_stopwatch, host_seconds = self._last_pass
+                if last_stopwatch.has_ended():
+                    queued = max(last_stopwatch.seconds() - host_seconds, 0.0)
+                    gain.sheet.queue(account, queued)
             self._last_pass = stopwatch, time.monotonic() - began
         gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
 
     def _seeing_loss(self, backward: Method) -> Method:
-        def new(tensors: Any, *args: Any, **options: Any) -> Any:
+        def hooked_backward(tensors: Any, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
                 return backward(tensors, *args, **options)
             if not self._is_scaled:
                 self._log_loss(tensors)
             self._is_scaled = False
-            # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
+            # A sharded backward pass swaps `.grad` temporarily. A device's autograd thread must not run other nodes meanwhile.
             with torch.autograd.set_multithreading_enabled(False), self._timed_pass(tensors):
                 backward(tensors, *args, **options)
             self._weights = self._sample_weights() if self._is_new else None
-            if self._is_new and not self._parts[2].optimizers.all():  # no step has shown yet whether the weights stay
-                self._parts[1].add_up()
-            return self._parts[1].after_backward()
+            _, pending, forward = self._parts
+            # Before the first optimizer step, it is unknown whether the script changes weights early.
+            if self._is_new and not forward.optimizers.all():
+                pending.add_up()
+            return pending.after_backward()
 
-        return new
+        return hooked_backward
 
     def _sample_weights(self) -> bytes:
         parameters = [each for module in self.parts[2].modules.alive() for each in module.parameters()]
@@ -404,7 +428,8 @@ class Hooks:
     def _log_loss(self, loss: Any) -> None:
         """A loss can contain a penalty on the weights, which are old in a fast-forward."""
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
-            exchanges, loss = self.parts[0], plain_alias(loss)
+            exchanges = self.parts[0]
+            loss = plain_alias(loss)
             self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
             if self.has_trained and self._is_outside():
                 log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
@@ -419,14 +444,15 @@ class Hooks:
     def _before_compiling(self, *_: object) -> None:
         """Compiled code outside the calls, such as the step of an optimizer, can read `.grad` unnoticed."""
         if self.is_active and self._parts is not None and self._parts[0].is_outside():
-            self._parts[1].is_eager = True
-            self._parts[1].add_up()
+            _, pending, _ = self._parts
+            pending.is_eager = True
+            pending.add_up()
             self._allocate_gradients()
 
     def _logging(self, name: str, compute: Method) -> Method:
         """A machine that fast-forwards has no gradients. But scripts record their norm, and skip the steps in which they overflow."""
 
-        def new(*args: Any, **options: Any) -> Any:
+        def compute_and_log(*args: Any, **options: Any) -> Any:
             result = compute(*args, **options)
             if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside() or is_transformed():
                 return result
@@ -434,21 +460,22 @@ class Hooks:
             log(exchanges, exchanges.next_position(), name, result, is_training=True)
             return result
 
-        return new
+        return compute_and_log
 
     def _seeing_scaler(self, scale: Method) -> Method:
-        def new(scaler: GradScaler, outputs: Any) -> Any:
+        def hooked_scale(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
-                self._parts[2].scalers.add(scaler)
-                if self._parts[0].ratio:
-                    with self._parts[0].inside():
-                        self._parts[1].compressing.scale = scaler.get_scale()
-                if self._parts[0].is_outside():
+                exchanges, pending, forward = self._parts
+                forward.scalers.add(scaler)
+                if exchanges.ratio:
+                    with exchanges.inside():
+                        pending.compressing.scale = scaler.get_scale()
+                if exchanges.is_outside():
                     self._log_loss(outputs)
                     self._is_scaled = True
             return scale(scaler, outputs)
 
-        return new
+        return hooked_scale
 
     @property
     def loss(self) -> float | None:
@@ -456,35 +483,37 @@ class Hooks:
         return None if self._loss is None else float(self._loss)
 
     def show_loss(self, loss: float) -> None:
-        self._loss, self.has_partial_loss = torch.tensor(loss, device="cpu"), False
+        self._loss = torch.tensor(loss, device="cpu")
+        self.has_partial_loss = False
 
-    # Trainer
+    # Hugging Face's Trainer
 
     def _finding_trainer(self, make: Method) -> Method:
         """A Trainer makes a loader before it trains, and has been imported by then."""
 
-        def new(loader: Any, *args: Any, **options: Any) -> None:
+        def hooked_init(loader: Any, *args: Any, **options: Any) -> None:
             trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
             if self.is_active and not self._knows_trainer and hasattr(trainer, "get_batch_samples"):
                 self._knows_trainer = True
                 self._patches.enter_context(patched(trainer, "get_batch_samples", self._dealing))
             make(loader, *args, **options)
 
-        new.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
-        return new
+        hooked_init.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
+        return hooked_init
 
     def _dealing(self, read: Method) -> Method:
-        def new(trainer: Any, *args: Any, **options: Any) -> Any:
+        def get_batch_samples(trainer: Any, *args: Any, **options: Any) -> Any:
             samples = read(trainer, *args, **options)
             if self._is_outside() and is_worth_dealing(trainer) and samples[0] and "training_step" not in vars(trainer):
                 trainer.training_step = self._collecting(trainer, len(samples[0]))
             return samples
 
-        return new
+        return get_batch_samples
 
     def _collecting(self, trainer: Any, count: int) -> Method:
         """Return a `training_step` for one step. It returns the loss of all micro-batches with the last one."""
-        step, batches = trainer.training_step, list[tuple[Any, ...]]()
+        step = trainer.training_step
+        batches: list[tuple[Any, ...]] = []
 
         def training_step(model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
             batches.append((model, inputs, num_items_in_batch))
@@ -492,14 +521,17 @@ class Hooks:
                 return torch.zeros((), device=trainer.args.device)
             del trainer.training_step
             kind = self._kinds.get(id(trainer), {}).get(("step", ()))
-            if kind is None and ((scope := join_scope()) is None or scope.shares_call(model)):
-                kind = self._new_kind(trainer, "step", is_training=True, model=model)
+            if kind is None:
+                scope = join_scope()
+                if scope is None or scope.shares_call(model):
+                    kind = self._new_kind(trainer, "step", is_training=True, model=model)
             if kind is None or not self._is_outside():
                 return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
             exchanges, pending, _ = self.parts
             kind.costs.num_calls += 1
             loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
-            self._loss, self.has_partial_loss = loss.detach(), False
+            self._loss = loss.detach()
+            self.has_partial_loss = False
             return loss
 
         return training_step

@@ -71,7 +71,10 @@ class DividedCall:
         sources: Mapping[range, int],
         pieces: Sequence[range],
     ) -> None:
-        self.exchanges, self.kind, self.shards, self.sources = exchanges, kind, shards, sources
+        self.exchanges = exchanges
+        self.kind = kind
+        self.shards = shards
+        self.sources = sources
         self.pieces = pieces
         self._pass = _Pass(-1)
         self.large_results: list[weakref.ref[Any]] = []
@@ -103,10 +106,10 @@ class DividedCall:
                     vector.split_with_sizes(sizes), like, dims, values(rows), strict=True
                 ):
                     if value is not None:
-                        whole = part.view(each.shape)
-                        (whole if dim < 0 else take_rows(whole, dim, rows, self.shards.size)).add_(
-                            value.detach().as_subclass(Tensor).to("cpu", torch.float32)
-                        )
+                        target = part.view(each.shape)
+                        if dim >= 0:
+                            target = take_rows(target, dim, rows, self.shards.size)
+                        target.add_(value.detach().as_subclass(Tensor).to("cpu", torch.float32))
 
         with self.timed(), self.exchanges.inside(), torch.no_grad():
             if self.sources:
@@ -125,7 +128,8 @@ class DividedCall:
                     self.kind.costs.num_exchanges += 1
                     self.kind.costs.result_bytes += 4 * sum(sizes)
             elif self.exchanges.is_exact:
-                write(self.pieces, total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
+                total = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
+                write(self.pieces, total)
             else:
                 total = None
             if total is None:
@@ -139,7 +143,7 @@ class DividedCall:
                 for part, each, dim in zip(parts, like, dims, strict=True)
             ]
 
-    # the backward pass
+    # The backward pass
 
     @property
     def present(self) -> _Pass:
@@ -165,19 +169,24 @@ class DividedCall:
             gradient = self.shards.in_order(torch.cat(parts, output.dim), output.dim, self.pieces)
         else:
             gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.pieces)
-        # It now takes the way through the script's graph, so the way inside the shards must not count.
+        # This gradient now flows through the script's graph. Cancel its path inside the shards, or it would count twice.
         present.seeds.append((output, -gradient))
         return gradient
 
     def backward(self, inputs: Sequence[Tensor]) -> list[Tensor | None]:
         """Return the gradients of the differentiable arguments, and then those of the trained parameters. In an ordinary backward pass,
         the latter are None, and reach `.grad` with the next all-reduce."""
-        present, self._pass = self.present, _Pass(-1)
-        seeds, exchanges, trained, is_ordinary = present.seeds, self.exchanges, self.shards.trained, _is_ordinary()
-        self.kind.is_whole |= not is_ordinary
+        present = self.present
+        self._pass = _Pass(-1)
+        seeds = present.seeds
+        exchanges = self.exchanges
+        trained = self.shards.trained
+        is_ordinary = _is_ordinary()
+        if not is_ordinary:
+            self.kind.is_whole = True
         if not seeds:
             return [None] * (len(inputs) + len(trained))
-        # The script can add hooks after the call.
+        # The script can register hooks after the forward pass.
         if self.kind.is_whole or not self.sources or (exchanges.is_exact and has_hooks((), trained)):
             if exchanges.is_exact:
                 with exchanges.inside("shards again"):
@@ -188,8 +197,9 @@ class DividedCall:
             if backward_reaches_all_leaves():
                 self._pending.add_zeros(trained)
             return [*(_expanded_zeros(each) if is_ordinary else 0 * each for each in inputs), *[None] * len(trained)]
-        # The log of a restarted machine has shards of its earlier process. A fast-forward does not compute them again.
-        own, found = self._shards_of([exchanges.slot] * exchanges.is_exact), dict[range, list[Tensor | None]]()
+        # The log of a restarted peer lists the shards of its previous process. A fast-forward does not recompute them.
+        own = self._shards_of([exchanges.slot]) if exchanges.is_exact else []
+        found: dict[range, list[Tensor | None]] = {}
 
         def compute() -> None:
             found.update({rows: self._back(rows, seeds, self._pending.own) for rows in own})
@@ -199,13 +209,15 @@ class DividedCall:
                 self._back(rows, seeds, gradients)
 
         num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
-        whole = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
+        backward_pass = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
         before = exchanges.gain.sheet.read()["shards again"]
-        seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
+        seconds = self._pending.run(backward_pass, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
         if own:
             self.kind.costs.backward += seconds
-            again = exchanges.gain.sheet.read()["shards again"] - before  # one machine would have kept its graph
-            exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, max(seconds - again, 0.0))
+            # Recomputation does not count, because a single machine would have kept its graph.
+            recompute_seconds = exchanges.gain.sheet.read()["shards again"] - before
+            fraction = sum(map(len, own)) / self.shards.size
+            exchanges.gain.add_shard(self.kind, fraction, max(seconds - recompute_seconds, 0.0))
         gradients = (
             self.collect(inputs, self.shards.input_dims, lambda rows: found.get(rows) or self._back(rows, seeds, {}))
             if inputs
@@ -218,13 +230,10 @@ class DividedCall:
         gradients: list[Tensor | None] = []
         for output, seed in seeds:
             weight = output.weights.get(shard.rows, 1.0)
-            gradients.append(
-                self.shards.part_of(seed, output.dim, shard.rows)
-                if output.dim >= 0
-                else seed * weight
-                if weight
-                else None
-            )
+            if output.dim >= 0:
+                gradients.append(self.shards.part_of(seed, output.dim, shard.rows))
+            else:
+                gradients.append(seed * weight if weight else None)
         with torch.enable_grad():
             return [output.select(shard) for output, _ in seeds], gradients
 
@@ -246,7 +255,9 @@ class DividedCall:
 
     def _differentiate(self, present: _Pass, wanted: Sequence[Tensor], *, retains: bool) -> list[Tensor | None]:
         """Return the gradients of tensors in the graphs of `_whole`."""
-        results, gradients, creates = list[Tensor](), list[Tensor](), torch.is_grad_enabled()
+        results: list[Tensor] = []
+        gradients: list[Tensor] = []
+        creates = torch.is_grad_enabled()
         for shard in present.shards:
             for result, gradient in zip(*self._gradients_for(shard, present.seeds), strict=True):
                 if gradient is not None and result.requires_grad:
@@ -257,15 +268,16 @@ class DividedCall:
         with as_plain_tensors():  # a subclass of the results would pass its type on to the gradients
             return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
 
-    # the script's graph
+    # The script's autograd graph
 
     def token(self, inputs: Sequence[Tensor]) -> list[Tensor]:
         """Return a tensor that depends on the arguments and parameters, and on which all results depend; none without gradients."""
         if not self.shards.records:
             return []
         parameters = self.shards.trained
-        if not self.shards.has_snapshot:  # an edge for each parameter would be most of a skipped step
-            parameters, self._pending.placeholders.is_used = parameters[:1], True
+        if not self.shards.has_snapshot:  # an edge per parameter would dominate the time of a fast-forwarded step
+            parameters = parameters[:1]
+            self._pending.placeholders.is_used = True
         return [_Call.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
 
     def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
@@ -306,18 +318,21 @@ def _call_of(context: Any) -> DividedCall:
 class _Call(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, call: DividedCall, num_inputs: int, *tensors: Tensor | nn.Parameter) -> Tensor:
-        context.call, context.inputs = call, tensors[:num_inputs]
+        context.call = call
+        context.inputs = tensors[:num_inputs]
         return torch.zeros((), device="cpu")
 
     @staticmethod
     def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
-        call, inputs = _call_of(context), context.inputs
+        call = _call_of(context)
+        inputs = context.inputs
         if context.call is None:
             context.inputs = ()
         with call.timed():
-            gradients, num_edges = call.backward(inputs), len(context.needs_input_grad) - 2
+            gradients = call.backward(inputs)
+            num_edges = len(context.needs_input_grad) - 2
         if len(gradients) > num_edges and call.exchanges.is_exact and backward_reaches_all_leaves():
-            # The script has kept this graph until after its fast-forward.
+            # The script built this graph during a fast-forward, so only the first parameter has an edge.
             with torch.enable_grad():
                 backward(call.shards.trained[1:], gradients[num_edges:])
         return None, None, *gradients[:num_edges]
@@ -326,13 +341,15 @@ class _Call(torch.autograd.Function):
 class _Result(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
-        context.call, context.output = call, output
+        context.call = call
+        context.output = output
         context.set_materialize_grads(False)
         return value.pop()
 
     @staticmethod
     def backward(context: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
-        call, output = _call_of(context), context.output
+        call = _call_of(context)
+        output = context.output
         if context.call is None:
             context.output = None
         if gradient is not None:
@@ -345,12 +362,14 @@ class _Inner(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, call: DividedCall, node: Any, output: Output, value: Tensor) -> Tensor:
-        context.call, context.held = call, (node, output, value)
+        context.call = call
+        context.held = (node, output, value)
         return torch.zeros((), device="cpu")
 
     @staticmethod
     def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
-        call, (node, output, value) = _call_of(context), context.held
+        call = _call_of(context)
+        node, output, value = context.held
         if context.call is None:
             context.held = None
         return None, None, None, call.inner_gradient(node.inputs, output, value)

@@ -28,7 +28,7 @@ from grapevine.system.torch_internals import (
 )
 
 T: Final[Any] = Tensor
-#: These need no values.
+#: These functions read only a tensor's metadata.
 FACTS: Final = {
     *(T.size, T.dim, T.numel, T.__len__, T.is_floating_point, T.element_size, T.__hash__, T.is_contiguous),
     *(
@@ -48,9 +48,9 @@ FACTS: Final = {
         )
     ),
 }
-#: These treat each element by itself.
+#: These functions can run on any shard.
 ELEMENTWISE: Final = {T.float, T.contiguous, T.detach, T.to, T.mul, T.div, T.__mul__, T.__rmul__, T.__truediv__}
-#: These work along the dimensions in their arguments.
+#: These functions can run on a shard unless their arguments name the batch dimension.
 ALONG: Final = {
     T.transpose,
     T.argmax,
@@ -66,7 +66,7 @@ ALONG: Final = {
 RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 #: All other attributes of a `LazyResult` belong to the script.
 OWN_ATTRIBUTES: Final = {"call", "output", "tokens", "_plain", "_kept", "_whole", "_gathered", "_origin"}
-#: A function of a result is gathered at once if it has at most so many bytes.
+#: A tensor derived from a lazy output is gathered immediately if it has at most this many bytes.
 SMALL_BYTES: Final = 1 << 17
 OLD_WEIGHTS: Final = (
     "the script reads a large model output from the last step that this peer fast-forwarded through, "
@@ -99,11 +99,11 @@ class LazyResult(Tensor):
     call: DividedCall
     output: Output
     tokens: list[Tensor]
-    _plain: Tensor  # it stands in the graph, and gets the values when they are gathered
-    _kept: Mapping[range, Shard]
-    _whole: Tensor | None
-    _gathered: Tensor | None
-    _origin: tuple[LazyResult, Callable[[Tensor], Tensor]] | None
+    _plain: Tensor  # the placeholder in the autograd graph, which receives the values when they are gathered
+    _kept: Mapping[range, Shard]  # the shards that this peer computed
+    _whole: Tensor | None  # the ordinary tensor that replaces this one
+    _gathered: Tensor | None  # its values, without a graph
+    _origin: tuple[LazyResult, Callable[[Tensor], Tensor]] | None  # for a view: its base and the view function
 
     @staticmethod
     def make(
@@ -120,7 +120,9 @@ class LazyResult(Tensor):
             plain = torch.empty_strided(like.shape, [0] * like.dim(), dtype=like.dtype, device=device)
             plain = call.attach(tokens, output, plain)
             later: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty  # type: ignore[no-untyped-call]
-        later.call, later.output, later._plain = call, output, plain
+        later.call = call
+        later.output = output
+        later._plain = plain
         later.tokens = [*tokens[:1], *call.token_of(tokens, output, plain)]
         later._kept = dict(call.shards.kept) if parent is None else parent._kept
         call.large_results.append(weakref.ref(later))
@@ -134,19 +136,21 @@ class LazyResult(Tensor):
         return self._gathered
 
     def _gather(self, output: Output, like: Tensor, device: torch.device | None = None) -> Tensor:
-        def of(rows: range) -> list[Tensor | None]:
+        def values_of(rows: range) -> list[Tensor | None]:
             if not self.call.was_exact:
-                self.call.was_exact = True  # one line is enough
+                self.call.was_exact = True  # warn only once
                 print_warning(OLD_WEIGHTS)
             weight = output.weights.get(rows, 1.0)
             value = output.select(self._kept.get(rows) or self.call.shards.compute(rows))
-            return [value if output.dim >= 0 else value * weight if weight else None]
+            if output.dim >= 0:
+                return [value]
+            return [value * weight if weight else None]
 
         empty = torch.zeros((), dtype=like.dtype, device=device or like.device).expand(like.shape)
-        found = self.call.collect([empty], [output.dim], of)
-        self.call.exchanges.has_zeros |= found is None
+        found = self.call.collect([empty], [output.dim], values_of)
         if found is not None:
             return found[0]
+        self.call.exchanges.has_zeros = True
         return empty.new_full(empty.shape, output.fill) if output.fill else _zeros_like(empty)
 
     def whole(self) -> Tensor:
@@ -178,11 +182,11 @@ class LazyResult(Tensor):
         fill: float = 0.0,
     ) -> Tensor | None:
         """Return the result of a function that treats each row by itself. None: it does not keep the rows. fill: as in `Output`."""
-        size, source = (
-            self.call.shards.size,
-            torch.empty(self.shape, dtype=self.dtype, device="meta", requires_grad=self.requires_grad),
-        )
-        like, precision, select = function(source), Precision(self.device), self.output.select
+        size = self.call.shards.size
+        source = torch.empty(self.shape, dtype=self.dtype, device="meta", requires_grad=self.requires_grad)
+        like = function(source)
+        precision = Precision(self.device)
+        select = self.output.select
         if not like.dim() or like.shape[0] % size or not like.numel():
             return None
 
@@ -195,7 +199,8 @@ class LazyResult(Tensor):
                 value = shard.derived[key] if key in shard.derived else (on_shard or function)(select(shard))
             return shard.derived.setdefault(key, value) if shard.keeps_all else value
 
-        output, tokens = Output(apply, 0, fill=fill or self.output.fill), self.tokens if like.requires_grad else []
+        output = Output(apply, 0, fill=fill or self.output.fill)
+        tokens = self.tokens if like.requires_grad else []
         shares_memory = is_view(like)
         if like.nbytes <= SMALL_BYTES and not shares_memory:
             return self.call.attach(tokens, output, self._gather(output, like, self.device))
@@ -204,8 +209,12 @@ class LazyResult(Tensor):
         return later
 
     def _cross_entropy(self, target: Tensor, options: dict[str, Any]) -> Tensor:
-        shards, precision, select, key = self.call.shards, Precision(self.device), self.output.select, object()
-        target, is_mean = target.detach().clone(), options["reduction"] == "mean"
+        shards = self.call.shards
+        precision = Precision(self.device)
+        select = self.output.select
+        key = object()
+        target = target.detach().clone()
+        is_mean = options["reduction"] == "mean"
         options = options | {"reduction": "sum"} if is_mean else options
 
         def apply(shard: Shard) -> Tensor:
@@ -216,11 +225,10 @@ class LazyResult(Tensor):
                     )
             return shard.derived[key]
 
-        is_each, dtype = options["reduction"] == "none", torch.float32 if precision.casts else self.dtype
-        output, like = (
-            Output(apply, 0 if is_each else -1),
-            torch.empty(target.shape if is_each else (), dtype=dtype, device="meta"),
-        )
+        is_each = options["reduction"] == "none"
+        dtype = torch.float32 if precision.casts else self.dtype
+        output = Output(apply, 0 if is_each else -1)
+        like = torch.empty(target.shape if is_each else (), dtype=dtype, device="meta")
         loss = self.call.attach(self.tokens, output, self._gather(output, like, self.device))
         return loss / (target != options["ignore_index"]).sum() if is_mean else loss
 
@@ -228,10 +236,9 @@ class LazyResult(Tensor):
         """Return the result of a function whose first argument is this tensor, if the shards can compute it."""
         rest = tree_leaves((args, options))
         if function is F.cross_entropy:
-            is_usual = (
-                options["weight"] is options["size_average"] is options["reduce"] is None
-                and self.dtype.itemsize >= 4 - 2 * Precision(self.device).casts
-            )
+            has_defaults = options["weight"] is options["size_average"] is options["reduce"] is None
+            min_itemsize = 2 if Precision(self.device).casts else 4  # autocast computes this loss in float32
+            is_usual = has_defaults and self.dtype.itemsize >= min_itemsize
             is_labels = (
                 type(args[0]) is Tensor
                 and not args[0].is_floating_point()
@@ -249,43 +256,32 @@ class LazyResult(Tensor):
         index = args[0] if function is T.__getitem__ and isinstance(args[0], tuple) and args[0] else (0,)
         keeps_rows = index[0] == slice(None) or (index[0] is Ellipsis and len(index) <= self.dim())
         is_simple = keeps_rows and all(isinstance(each, int | slice) or each is Ellipsis for each in index)
-        # Autocast changes the types of these results, but not on the meta device.
-        if (
-            function in ELEMENTWISE
-            or is_simple
-            or (
-                function in ALONG
-                and not Precision(self.device).casts
-                and dims
-                and 0 not in dims[: 1 if function in (F.softmax, F.log_softmax) else None]
-            )
-        ):
-            fill = (
-                1 / self.shape[dims[0]] if function in (T.softmax, F.softmax) else 0.0
-            )  # the script may sample from it
+        # `F.softmax` and `F.log_softmax` also pass `_stacklevel`, which is not a dimension.
+        used_dims = dims[:1] if function in (F.softmax, F.log_softmax) else dims
+        is_within_sample = function in ALONG and bool(used_dims) and 0 not in used_dims
+        # Autocast changes the result dtype of such a function, but not on the meta device.
+        if function in ELEMENTWISE or is_simple or (is_within_sample and not Precision(self.device).casts):
+            # The script may sample from a softmax, so its placeholder must be a valid distribution.
+            fill = 1 / self.shape[dims[0]] if function in (T.softmax, F.softmax) else 0.0
             return self._apply(lambda each: function(each, *args, **options), fill=fill)
         return None
 
     @classmethod
     @untraced
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
-        options, first = options or {}, args[0] if args else None
+        options = options or {}
+        first = args[0] if args else None
         if function in FACTS:
             with as_plain_tensors():
                 return function(*args, **options)
         if isinstance(first, LazyResult):
-            if (
-                first.output.dim == 0
-                and not first.is_gathered
-                and (result := first._on_shards(function, args[1:], options)) is not None
-            ):
-                return result
+            if first.output.dim == 0 and not first.is_gathered:
+                result = first._on_shards(function, args[1:], options)
+                if result is not None:
+                    return result
             name = getattr(function, "__name__", "")
-            if (
-                options.get("inplace")
-                or name.startswith(("__setitem", "__i"))
-                or (name.endswith("_") and not name.endswith("__"))
-            ):
+            is_inplace_method = name.endswith("_") and not name.endswith("__")
+            if options.get("inplace") or name.startswith(("__setitem", "__i")) or is_inplace_method:
                 first._before_change()
         # Another subclass among the arguments must still handle the function, unless the lazy results are out of reach.
         has_subclass = len(types) > 1 and any(isinstance(each, LazyResult) for each in tree_leaves((args, options)))

@@ -29,8 +29,10 @@ def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_
     """Log a result and return it. A machine that fast-forwards replaces its wrong values by the logged ones."""
     if exchanges.is_exact:
         exchanges.record(Entry(position, name, data=join([_pack(result, is_training=is_training)])))
-    elif (entry := exchanges.lookup(position)) is not None and entry.name == name:
-        exchanges.has_zeros |= not _replace(result, entry.data)
+    else:
+        entry = exchanges.lookup(position)
+        if entry is not None and entry.name == name and not _replace(result, entry.data):
+            exchanges.has_zeros = True
     return result
 
 
@@ -45,8 +47,9 @@ def _replace(result: Any, data: bytes) -> bool:
     has_all = True
     with suppress(ValueError, IndexError):
         for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):
-            has_all &= logged.value is not None
-            if logged.value is not None and logged.value.shape == tensor.shape:
+            if logged.value is None:
+                has_all = False
+            elif logged.value.shape == tensor.shape:
                 with suppress(RuntimeError):  # for instance, the result is sparse
                     overwrite(tensor, logged.value)
     return has_all

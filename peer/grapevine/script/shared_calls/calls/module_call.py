@@ -55,9 +55,9 @@ from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.torch_internals import call_module, next_node_number, own_children
 from grapevine.training.devices import synchronize
 
-#: The ways to count agree if no row differs by more.
+#: Two candidate weightings of a mean agree if no sample's weight differs by more than this.
 AGREEMENT: Final = 1e-9
-#: A batch gets a trial if it has more than so many times the rows of the last trial.
+#: The shardability check is repeated if the batch grows by more than this factor.
 GROWTH: Final = 1.25
 FAILED: Final = (
     "warning: the forward pass of {} is replicated from now on, because {}. "
@@ -89,11 +89,16 @@ class ModuleCall(Work):
         self._inputs = [] if arguments is None else tensors_of(arguments)
         name = f"{kind.number} {[tuple(each.shape) for each in self._inputs if not each.is_nested]}"
         super().__init__(exchanges, kind, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
-        self._pending, self._module, self._given, self._arguments = pending, module, given, arguments
-        self._unread, self._replays, self._device = unread, replays, next(module.parameters()).device
+        self._pending = pending
+        self._module = module
+        self._given = given
+        self._arguments = arguments
+        self._unread = unread
+        self._replays = replays
+        self._device = next(module.parameters()).device
         self._is_tried = self.is_far_behind = False
         self._shards: Shards | None = None
-        self._weights = torch.zeros(0)  # of each row in a mean
+        self._weights = torch.zeros(0)  # the weight of each sample in outputs that are means
         self._find_rows()
 
     def _find_rows(self) -> None:
@@ -113,7 +118,7 @@ class ModuleCall(Work):
         assert self.kind.recipe is not None
         return self.kind.recipe
 
-    # trials
+    # Shardability checks
 
     @property
     def is_trial_due(self) -> bool:
@@ -125,7 +130,9 @@ class ModuleCall(Work):
 
     def run_due_trial(self, admission: Admission) -> None:
         """Run the check that `is_trial_due` asks for, or postpone it on all peers."""
-        kind, module, is_training = self.kind, self._module, self.is_training
+        kind = self.kind
+        module = self._module
+        is_training = self.is_training
         if admission.is_free(kind, module, is_training=is_training):
             self._run_trial(is_free=True)
         elif self._repeats_shards or admission.admits(self.exchanges, kind, module, is_training=is_training):
@@ -153,15 +160,20 @@ class ModuleCall(Work):
 
     def _run_trial(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
         assert self._arguments is not None
-        kind, before, gain, began = self.kind, self.kind.recipe, self.exchanges.gain, time.monotonic()
+        kind = self.kind
+        before = self.kind.recipe
+        gain = self.exchanges.gain
+        began = time.monotonic()
         with self.exchanges.inside("trials"):
             trial = Trial(self._module, self._arguments, lambda given: _call(self._module, given), gain.min_batch_norm)
             recipe = trial.run(before, first_rows)
             watch = None if recipe.obstacle else Watch(list(self._module.modules()))
-        seconds, costs = time.monotonic() - began, kind.costs
-        if self.exchanges.is_exact and not is_free:  # a fast-forward runs the checks of a long time at once
+        seconds = time.monotonic() - began
+        costs = kind.costs
+        if self.exchanges.is_exact and not is_free:  # a fast-forward runs the checks of many steps in a burst
             self.exchanges.budget.spend(seconds)
-        if (is_same := recipe.divides_like(before)) and before is not None:
+        is_same = recipe.divides_like(before)
+        if is_same and before is not None:
             recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
         if recipe.obstacle != UNCLEAR:
             if recipe.obstacle and kind.untried_step is not None:
@@ -173,7 +185,9 @@ class ModuleCall(Work):
         kind.doubts.add_trial(costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same)
         if watch is not None:
             kind.doubts.see(costs.num_calls, self._numbers(watch))
-        self._shards, self._is_tried = self._shards if is_same else None, True
+        if not is_same:
+            self._shards = None
+        self._is_tried = True
         self._find_rows()
 
     def _numbers(self, watch: Watch) -> dict[Hashable, object]:
@@ -190,7 +204,9 @@ class ModuleCall(Work):
 
     def _needs_trial(self, watch: Watch) -> bool:
         assert self._arguments is not None
-        doubts, costs, recipe = self.kind.doubts, self.kind.costs, self._recipe
+        doubts = self.kind.doubts
+        costs = self.kind.costs
+        recipe = self._recipe
         doubts.see_switches(watch.switches(self._arguments.leaves, recipe.counters))
         doubts.see(costs.num_calls, self._numbers(watch))
         if doubts.is_urgent or self.rows > GROWTH * recipe.num_rows:
@@ -200,7 +216,8 @@ class ModuleCall(Work):
 
     def _check_graph(self, shard: Shard) -> None:
         """Run a trial if the shard has taken another branch. Raises Contradicted."""
-        before, shards = self._recipe, self._shards
+        before = self._recipe
+        shards = self._shards
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
         if self.kind.doubts.is_urgent and shards is not None:
             if self._must_wait:
@@ -211,7 +228,7 @@ class ModuleCall(Work):
                 shards.watch.undo_shard()
                 raise Contradicted(RESULTS)
 
-    # whole calls
+    # Replicated forward passes
 
     def _fingerprint(self) -> Fingerprint:
         return fingerprint(self.exchanges.settings, self._inventory.parameters, self._inputs)
@@ -225,7 +242,7 @@ class ModuleCall(Work):
         return self.kind.inventory
 
     def wait_for_device(self) -> None:
-        if self._recipe.cuts:  # otherwise its time is of no use
+        if self._recipe.cuts:  # otherwise it can't be sharded, and the planner does not need its duration
             synchronize(self._device)
 
     @property
@@ -268,7 +285,8 @@ class ModuleCall(Work):
         if repeated is not None and repeated.chance is not None and not self.has_parts:
             return self._repeat(repeated.pieces)
         result = self._timed() if self._is_estimated else _call(self._module, self._given)
-        if not (repeated or self.has_parts or self.kind.draws is False) and state_of(self._device) != self._state:
+        may_draw = not (repeated or self.has_parts or self.kind.draws is False)
+        if may_draw and state_of(self._device) != self._state:
             self._replays.add(self._state, Drawn())
         return result
 
@@ -294,7 +312,8 @@ class ModuleCall(Work):
         return self._seeded() if result is MISSING else result
 
     def _seeded(self) -> Any:
-        chance, first = self._chance, next_node_number()
+        chance = self._chance
+        first = next_node_number()
         with own_random(self._device, number_of(chance.seed, 0)):
             result = _call(self._module, self._given)
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": next_node_number() - first})
@@ -324,7 +343,7 @@ class ModuleCall(Work):
         in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
         return travelling(sizes, in_objects, is_training=self.is_training)
 
-    # shards
+    # Sharded forward passes
 
     def _make_shards(self) -> Shards | None:
         assert self._arguments is not None
@@ -347,31 +366,37 @@ class ModuleCall(Work):
 
     def prepare(self) -> bool:
         assert self._arguments is not None
-        leaves = self._arguments.leaves
         if self.rows in self._arguments.lengths:
             return False
         if (shards := self._make_shards()) is None:
             return False
-        if not (self._is_tried or self.is_far_behind) and self._needs_trial(shards.watch) and not self._recheck():
+        may_need_check = not (self._is_tried or self.is_far_behind)
+        if may_need_check and self._needs_trial(shards.watch) and not self._recheck():
             return False
-        for is_last in (False, True) if "mean" in self._recipe.joins else ():
+        if "mean" in self._recipe.joins and not self._find_sample_weights(self._arguments.leaves):
+            return False
+        return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
+
+    def _find_sample_weights(self, leaves: list[Any]) -> bool:
+        for is_last in (False, True):
             self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
             if float(disagreement.max()) <= AGREEMENT:
                 break
-            if is_last:  # otherwise each call would get a trial
+            if is_last:  # otherwise every forward pass would trigger a check
                 self.kind.refuse(MEANS)
             if is_last or not self._weights.any():
                 return False
             order = disagreement.argsort(stable=True).tolist()
             if not self._recheck([order[-1], order[0], order[-2]]):
                 return False
-        return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
+        return True
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
         recipe = self._recipe
         assert self._shards is not None
         assert recipe.form is not None
-        shard, fraction = self._shards.first(rows), len(rows) / self.rows
+        shard = self._shards.first(rows)
+        fraction = len(rows) / self.rows
         self._check_graph(shard)
         pairs = list(zip(shard.results, recipe.joins, strict=True))
         if any(
@@ -384,12 +409,13 @@ class ModuleCall(Work):
         share = float(self._shards.part_of(self._weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
         results = []
         for (result, join), travels in zip(pairs, self._travelling(recipe.form, sizes), strict=True):
-            if (
-                not (travels or result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool))
-                or result.is_complex()
-            ):
+            fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
+            if not (travels or fits_float32) or result.is_complex():
                 raise Contradicted("it has large results that float32 can't hold")
-            dim = join if isinstance(join, int) else SAME if join == "same" else ADDED
+            if isinstance(join, int):
+                dim = join
+            else:
+                dim = SAME if join == "same" else ADDED
             results.append(describe(result, travels=travels, dim=dim, weight=weight_of(join, share, fraction)))
         if shard.statistics:
             flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
@@ -399,9 +425,9 @@ class ModuleCall(Work):
             self.wait_for_device()
         results = on_host(results)
         checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
-        return pack(results, [self._shards.chance.shuffle]), not any(
-            each is not None and each.isnan().any() for each in checked
-        )
+        data = pack(results, [self._shards.chance.shuffle])
+        has_nan = any(each is not None and each.isnan().any() for each in checked)
+        return data, not has_nan
 
     def take(self, entry: Entry) -> Any:
         sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
@@ -413,21 +439,26 @@ class ModuleCall(Work):
 
     def _assemble(self, data: Sequence[bytes], all_rows: Sequence[range], sources: dict[range, int]) -> Any:
         """Return the result of the call from the packed results of its shards, or MISSING."""
-        form, is_exact, is_divided = self._recipe.form, self.exchanges.is_exact, bool(sources) or len(all_rows) > 1
+        form = self._recipe.form
+        is_exact = self.exchanges.is_exact
+        is_divided = bool(sources) or len(all_rows) > 1
         try:
             unpacked = [unpack(each) for each in data]
         except ValueError:
             return MISSING
-        if (
-            form is None
-            or len(unpacked) != len(all_rows)
-            or not all(extra and extra == unpacked[0][1] for _, extra in unpacked)
-            or (shards := self._make_shards()) is None
-        ):
+        if form is None or len(unpacked) != len(all_rows):
             return MISSING
-        if self.is_far_behind and is_divided:  # the running statistics follow the results, and arrive with the state
+        # `extra` is [shuffle seed] for a shard. For a replicated pass, it is whether the outputs have the expected structure.
+        if not all(extra and extra == unpacked[0][1] for _, extra in unpacked):
+            return MISSING
+        shards = self._make_shards()
+        if shards is None:
+            return MISSING
+        if self.is_far_behind and is_divided:  # drop the running statistics, which arrive later with the model state
             unpacked = [(results[: len(form.places)], extra) for results, extra in unpacked]
-        count = len(form.places) + bool(is_divided and not self.is_far_behind and shards.statistics)
+        count = len(form.places)
+        if is_divided and not self.is_far_behind and shards.statistics:
+            count += 1  # the running statistics follow the outputs, as one vector
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
         columns = list(zip(*(results for results, _ in unpacked), strict=True))
@@ -454,7 +485,7 @@ class ModuleCall(Work):
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
         assert self._arguments is not None
-        tensors = [  # a `LazyResult` can have no other class
+        tensors = [  # a `LazyResult` can't take on a tensor subclass, so gather such outputs now
             each.whole() if isinstance(each, LazyResult) and not form.is_plain(number) else each
             for number, each in enumerate(self._results(call, columns))
         ]
@@ -469,16 +500,19 @@ class ModuleCall(Work):
 
     def _results(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
         """Return the whole results as tensors of the script's graph."""
-        recipe, results, tokens = self._recipe, dict[int, Tensor](), dict[int, list[Tensor]]()
-        token, earlier = (
-            call.token([each for each in self._inputs if each.requires_grad]),
-            set().union(*recipe.depends.values()),
-        )
+        recipe = self._recipe
+        results: dict[int, Tensor] = {}
+        tokens: dict[int, list[Tensor]] = {}
+        token = call.token([each for each in self._inputs if each.requires_grad])
+        earlier = set().union(*recipe.depends.values())
         needs = {number: recipe.depends.get(number, ()) for number in range(len(columns)) if number not in recipe.twins}
         for number in [*(each for each in needs if not needs[each]), *recipe.depends]:
-            column, first = columns[number], columns[number][0]
+            column = columns[number]
+            first = columns[number][0]
             device = torch.device("cpu") if number in recipe.on_host else call.shards.device
-            before = [*token, *(each for other in needs[number] for each in tokens[other])] * first.requires_grad
+            before = [*token, *(each for other in needs[number] for each in tokens[other])]
+            if not first.requires_grad:
+                before = []
             weights = {rows: each.weight for rows, each in zip(call.pieces, column, strict=True)}
             output = Output(partial(_result_of, number), first.dim, weights)
             if first.travels:
@@ -488,7 +522,7 @@ class ModuleCall(Work):
             else:
                 self._unread.add(call)
                 if self.is_far_behind and len(column) == 1 and not first.shape[0] % self.rows:
-                    output = output._replace(dim=0)  # so a loss of a whole call needs no zeros either
+                    output = output._replace(dim=0)  # so that computing the loss allocates no full-size zeros
                 like = torch.empty(_shape(column), dtype=first.dtype, device="meta")
                 results[number] = later = LazyResult.make(call, before, output, like, device)
                 tokens[number] = later.tokens[1:]
@@ -500,7 +534,8 @@ def _result_of(number: int, shard: Shard) -> Tensor:
 
 
 def _shape(column: Sequence[Packed]) -> list[int]:
-    shape, dim = list(column[0].shape), column[0].dim
+    shape = list(column[0].shape)
+    dim = column[0].dim
     if dim >= 0:
         shape[dim] = sum(each.shape[dim] for each in column)
     return shape
@@ -508,35 +543,28 @@ def _shape(column: Sequence[Packed]) -> list[int]:
 
 def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
     """Return whether one result of all shards can be joined."""
-    first, dim = column[0], column[0].dim
+    first = column[0]
+    dim = column[0].dim
+    layout = first.dtype, dim, first.travels, first.requires_grad, len(first.shape)
     for each, rows in zip(column, all_rows, strict=True):
-        if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != (
-            first.dtype,
-            dim,
-            first.travels,
-            first.requires_grad,
-            len(first.shape),
-        ):
+        if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != layout:
             return False
-        if any(
-            a * (len(all_rows[0]) if number == dim else 1) != b * (len(rows) if number == dim else 1)
-            for number, (a, b) in enumerate(zip(each.shape, first.shape, strict=True))
-        ):
-            return False
-        if (
-            dim == SAME
-            and each.value is not None
-            and first.value is not None
-            and each is not first
-            and not torch.equal(each.value, first.value)
-        ):
+        for axis, (size, first_size) in enumerate(zip(each.shape, first.shape, strict=True)):
+            # The batch dimension must be proportional to the number of samples.
+            fits = size * len(all_rows[0]) == first_size * len(rows) if axis == dim else size == first_size
+            if not fits:
+                return False
+        if dim != SAME or each is first:
+            continue
+        if each.value is not None and first.value is not None and not torch.equal(each.value, first.value):
             return False
     return True
 
 
 def _join(column: Sequence[Packed]) -> Tensor:
     """Return one result of all shards as a whole one. It is zero if the log has forgotten its values."""
-    first, values = column[0], [each.value for each in column if each.value is not None]
+    first = column[0]
+    values = [each.value for each in column if each.value is not None]
     if len(values) < len(column):
         return torch.zeros(_shape(column), dtype=first.dtype, device="cpu")
     if first.dim != ADDED:

@@ -16,7 +16,7 @@ import torch
 from grapevine.system.torch_internals import FIRST_TWISTER_WORD
 from grapevine.training.devices import generator_state, is_accelerator
 
-#: So many calls of a step are remembered.
+#: The maximum number of forward passes that are remembered per step.
 MAX_CALLS: Final = 4096
 
 
@@ -48,7 +48,9 @@ def advance(device: torch.device, seed: int) -> None:
     state = torch.get_rng_state()
     word = state.numpy().data[FIRST_TWISTER_WORD]
     old = int.from_bytes(word, sys.byteorder)
-    word[:] = (old & 1 << 31 | (seed * 0x9E3779B1 >> 7) % (1 << 31)).to_bytes(len(word), sys.byteorder)
+    used_bit = old & (1 << 31)
+    mixed_seed = (seed * 0x9E3779B1 >> 7) % (1 << 31)
+    word[:] = (used_bit | mixed_seed).to_bytes(len(word), sys.byteorder)
     torch.set_rng_state(state)
     if is_accelerator(device):
         torch.rand((), device=device)
@@ -58,7 +60,8 @@ class Replays:
     """The calls with random numbers in this step and the one before, by the state of the generator before them."""
 
     def __init__(self) -> None:
-        self._new, self._old = dict[int, Drawn](), dict[int, Drawn]()
+        self._new: dict[int, Drawn] = {}
+        self._old: dict[int, Drawn] = {}
 
     def find(self, state: int) -> Drawn | None:
         return self._new.get(state, self._old.get(state))

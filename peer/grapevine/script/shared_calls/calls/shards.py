@@ -42,9 +42,13 @@ class Shard:
     derived: functions of the results that were needed. keeps_all: whether large ones stay there too. num_nodes: of its graph."""
 
     def __init__(self, rows: range, inputs: list[Tensor], results: list[Tensor], statistics: list[Tensor]) -> None:
-        self.rows, self.inputs, self.results, self.statistics = rows, inputs, results, statistics
+        self.rows = rows
+        self.inputs = inputs
+        self.results = results
+        self.statistics = statistics
         self.derived: dict[object, Tensor] = {}
-        self.keeps_all, self.num_nodes = False, 0
+        self.keeps_all = False
+        self.num_nodes = 0
 
 
 class Shards:
@@ -66,24 +70,29 @@ class Shards:
         *,
         has_snapshot: bool,
     ) -> None:
-        self.size, self._gain = size, gain
-        self.layers, self.parameters = [module, *inventory.submodules], inventory.parameters
+        self.size = size
+        self._gain = gain
+        self.layers = [module, *inventory.submodules]
+        self.parameters = inventory.parameters
         self.records = torch.is_grad_enabled()
         self.trained = inventory.trained if self.records else []
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
-        self._module, self._recipe, self.chance = module, recipe, chance
+        self._module = module
+        self._recipe = recipe
+        self.chance = chance
         self._places = [
             place
             for place, leaf in enumerate(arguments.leaves)
             if self.records and getattr(leaf, "requires_grad", False)
         ]
-        self._precision, self.has_snapshot = Precision(self.device), has_snapshot
+        self._precision = Precision(self.device)
+        self.has_snapshot = has_snapshot
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in arguments.leaves]
         if has_snapshot:  # the script may reuse the memory of its batch
             leaves = [leaf.clone() if isinstance(leaf, Tensor) else leaf for leaf in leaves]
-            _ = self.watch
+            _ = self.watch  # take the snapshot now
         self._arguments = arguments._replace(leaves=leaves)
         self._watched: Sequence[Tensor] = self.parameters if has_snapshot else tensors_of(self._arguments)
         self._versions = _versions(self._watched)
@@ -129,7 +138,7 @@ class Shards:
         except (Contradicted, torch.OutOfMemoryError):
             self.watch.undo_shard()
             raise
-        except Exception as error:  # the whole call shows whether the script has an error
+        except Exception as error:  # if this is a bug in the script, the replicated pass raises it again
             self.watch.undo_shard()
             raise Contradicted(raising(error)) from None
         self.kept[rows] = shard
@@ -145,7 +154,8 @@ class Shards:
         if any(now != before and each not in self.old_weights for each, now, before in versions):
             raise ClusterError(STALE, ExitCode.INCOMPLETE)
         # The script may have called `eval` or `requires_grad_` since then.
-        now, pairs = Watch(self.layers, self.statistics), zip(self.parameters, self._were_trained, strict=True)
+        now = Watch(self.layers, self.statistics)
+        pairs = zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self.watch.restore(only_modules=True)
         present = {each: each.data for each in self.old_weights}
@@ -168,11 +178,11 @@ class Shards:
                 leaves = list(self._arguments.leaves)
                 for place, alias in zip(self._places, aliases or (), strict=False):
                     leaves[place] = alias
-                leaves = (
-                    leaves if len(rows) == self.size else cut_rows(leaves, self._recipe.cuts, self.numbers_of(rows))
-                )
-                for place in self._places if aliases is None else ():
-                    leaves[place] = leaves[place].detach().requires_grad_()
+                if len(rows) != self.size:
+                    leaves = cut_rows(leaves, self._recipe.cuts, self.numbers_of(rows))
+                if aliases is None:
+                    for place in self._places:
+                        leaves[place] = leaves[place].detach().requires_grad_()
                 arguments = self._arguments.build(leaves)
                 given = take_apart(arguments)
                 first = next_node_number()
@@ -188,17 +198,17 @@ class Shards:
         except Opaque:
             raise Contradicted(RESULTS) from None
         if watch is not None:
-            fills = self._recipe.fills
-            if watch.has_changed() or (not is_filled(arguments, result) if fills else has_changed(given, arguments)):
+            if watch.has_changed():
                 raise Contradicted(KEEPS)
-            if (
-                self._recipe.form is None
-                or not form.matches(self._recipe.form)
-                or twins_of(tensors_of(tree)) != self._recipe.twins
-            ):
+            has_side_effect = not is_filled(arguments, result) if self._recipe.fills else has_changed(given, arguments)
+            if has_side_effect:
+                raise Contradicted(KEEPS)
+            has_same_structure = self._recipe.form is not None and form.matches(self._recipe.form)
+            if not has_same_structure or twins_of(tensors_of(tree)) != self._recipe.twins:
                 raise Contradicted(RESULTS)
         shard = Shard(rows, [leaves[place] for place in self._places], tensors_of(tree), after)
-        shard.keeps_all, shard.num_nodes = aliases is not None, num_nodes
+        shard.keeps_all = aliases is not None
+        shard.num_nodes = num_nodes
         return shard
 
     def _call(self, arguments: Any, aliases: Sequence[Tensor] | None) -> Any:

@@ -28,15 +28,16 @@ from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import synchronize
 
-#: A trainer collects figures for its log in attributes whose names contain one of these words. Their changes travel with the loss.
+#: A trainer accumulates metrics in attributes whose names contain one of these words. Their changes are sent with the loss.
 FIGURES: Final = ("metric", "total_train_tokens")
-#: Micro-batches are dealt if there are so many, or if there are as many as each has rows. Otherwise their rows are divided.
+#: With this many micro-batches per step, they are always distributed among the peers instead of being sharded one by one.
 MANY: Final = 8
 
-#: The first step often fills a cache, so the second one is a trial too.
+#: The first step often fills a cache, so the second one is a shardability check too.
 FIRST_TRIALS: Final = 2
 
-#: (the keys that lead to a figure, "add", "extend", "set" or "mirror", the value). A mirror is a list with the value of a counter.
+#: A change of a metric: (key path, operation, value). The operations are "add", "extend", "set" and "mirror".
+#: "mirror" sets the metric to a one-element list that holds a counter. Its value is the key path of that counter.
 Change = tuple[list[str], str, Any]
 
 
@@ -61,9 +62,11 @@ def _figures(values: Mapping[str, Any], keys: tuple[str, ...] = ()) -> Iterator[
 
 
 def _is_figure(value: Any) -> bool:
-    values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else None
-    has_names = not isinstance(value, dict) or all(isinstance(key, str) for key in value)
-    return type(value) in (int, float) if values is None else has_names and all(map(_is_figure, values))
+    if isinstance(value, dict):
+        return all(isinstance(key, str) for key in value) and all(map(_is_figure, value.values()))
+    if isinstance(value, list):
+        return all(map(_is_figure, value))
+    return type(value) in (int, float)
 
 
 class TrainerStep(Work):
@@ -81,7 +84,10 @@ class TrainerStep(Work):
         self._inputs = [each for batch in batches for each in tensors_in(batch[1])]
         name = f"{kind.number} {number_of([tuple(each.shape) for each in self._inputs])}"
         super().__init__(exchanges, kind, name, len(batches), max(size_of(self._inputs), 1), is_training=True)
-        self._pending, self._trainer, self._step, self._batches = pending, trainer, step, batches
+        self._pending = pending
+        self._trainer = trainer
+        self._step = step
+        self._batches = batches
         self._model: nn.Module = batches[0][0]
         self._parameters = list(self._model.parameters())
         self._trained = [each for each in self._parameters if each.requires_grad]
@@ -104,7 +110,7 @@ class TrainerStep(Work):
 
     @property
     def has_parts(self) -> bool:
-        # The calls inside need no trial if the first steps show that micro-batches can be dealt.
+        # The forward passes inside need no check if the first steps show that micro-batches can be distributed.
         return not self.is_pure and self.kind.costs.num_calls > FIRST_TRIALS
 
     def _watch(self) -> Watch:
@@ -118,16 +124,18 @@ class TrainerStep(Work):
         """The first steps are the trial: they show whether a step changes more than gradients and figures."""
         if not self._is_trial:
             return sum(map(self._run, range(1, self.rows)), self._run(0))
-        watch, buffers = self._watch(), [(each, each.clone()) for each in self._model.buffers()]
+        watch = self._watch()
+        buffers = [(each, each.clone()) for each in self._model.buffers()]
         loss = sum(map(self._run, range(1, self.rows)), self._run(0))
         keeps = (
             watch.has_changed(may_renew=True)
             or not self._has_figures()
             or not all(torch.equal(*pair) for pair in buffers)
         )
-        self.kind.learn(
-            Recipe(HOOKS if has_hooks(list(self._model.modules()), self._parameters) else KEEPS if keeps else "")
-        )
+        if has_hooks(list(self._model.modules()), self._parameters):
+            self.kind.learn(Recipe(HOOKS))
+        else:
+            self.kind.learn(Recipe(KEEPS if keeps else ""))
         return loss
 
     def _has_figures(self) -> bool:
@@ -135,7 +143,8 @@ class TrainerStep(Work):
 
     def _compute(self, rows: range) -> tuple[Tensor, list[Change]]:
         """Compute micro-batches. Return (the sum of their losses, what they have changed in the figures)."""
-        losses, changes = [], list[Change]()
+        losses = []
+        changes: list[Change] = []
         for number in rows:
             before = copy.deepcopy(dict(_figures({name: getattr(self._trainer, name) for name in self._names})))
             with own_random(self._parameters[0].device, number_of(torch.initial_seed(), self.position, number)):
@@ -213,15 +222,16 @@ def _changes(before: Mapping[tuple[str, ...], Any], after: Mapping[tuple[str, ..
     }
     changes: list[Change] = [(list(keys), "add", value - before.get(keys, 0)) for keys, value in counters.items()]
     for keys, value in after.items():
-        if isinstance(value, list) and value != (old := before.get(keys, [])):
-            if counter := next((each for each in counters if value == [counters[each]]), None):
-                changes.append((list(keys), "mirror", list(counter)))
-            else:
-                changes.append(
-                    (list(keys), "extend", value[len(old) :])
-                    if value[: len(old)] == old
-                    else (list(keys), "set", value)
-                )
+        old = before.get(keys, [])
+        if not isinstance(value, list) or value == old:
+            continue
+        counter = next((each for each in counters if value == [counters[each]]), None)
+        if counter:
+            changes.append((list(keys), "mirror", list(counter)))
+        elif value[: len(old)] == old:
+            changes.append((list(keys), "extend", value[len(old) :]))
+        else:
+            changes.append((list(keys), "set", value))
     return changes
 
 
@@ -237,8 +247,11 @@ def _apply(names: Sequence[str], attributes: dict[str, Any], changes: Sequence[C
     for keys, how, value in changes:
         if keys[0] not in names or (how == "mirror" and value[0] not in names):
             continue
-        owner, key = place(keys), keys[-1]
+        owner = place(keys)
+        key = keys[-1]
         if how == "mirror":
             owner[key] = [place(value)[value[-1]]]
+        elif how == "set":
+            owner[key] = value
         else:
-            owner[key] = value if how == "set" else owner.get(key, 0 if how == "add" else []) + value
+            owner[key] = owner.get(key, 0 if how == "add" else []) + value

@@ -17,7 +17,8 @@ class UnreadCalls:
     """The divided calls with large results that the script still holds. Usually the results of the next call replace them."""
 
     def __init__(self) -> None:
-        self._new, self._old = list[weakref.ref[DividedCall]](), list[weakref.ref[DividedCall]]()
+        self._new: list[weakref.ref[DividedCall]] = []
+        self._old: list[weakref.ref[DividedCall]] = []
         self._has_stepped = False
 
     def add(self, call: DividedCall) -> None:
@@ -25,11 +26,15 @@ class UnreadCalls:
 
     def before_training_call(self) -> None:
         if self._has_stepped:
-            self._old, self._new, self._has_stepped = self._old + self._new, [], False
+            self._old = self._old + self._new
+            self._new = []
+            self._has_stepped = False
 
     def before_step(self, changing: Iterable[Tensor]) -> None:
         """Gather the results that have outlived a whole step, and copy the weights for the newer ones."""
-        old, self._old, self._has_stepped = _alive(self._old), [], True
+        old = _alive(self._old)
+        self._old = []
+        self._has_stepped = True
         for call in old:
             for result in [each() for each in call.large_results]:
                 if result is not None:
@@ -38,7 +43,8 @@ class UnreadCalls:
         calls = [
             call for call in _alive(self._new) if call.shards.has_snapshot and any(map(_is_unread, call.large_results))
         ]
-        wanted, copies = set(changing) if calls else set(), dict[Tensor, Tensor]()
+        wanted = set(changing) if calls else set()
+        copies: dict[Tensor, Tensor] = {}
         with suppress(torch.OutOfMemoryError):  # `Shards.compute` raises an error if it needs them
             for shards in (call.shards for call in calls):
                 for each in wanted.intersection(shards.parameters).difference(shards.old_weights):

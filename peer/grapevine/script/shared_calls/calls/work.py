@@ -21,14 +21,14 @@ from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import Contradicted
 from grapevine.system.own_process import print_notice
 
-#: `Work.take` returns this if an entry is of no use.
+#: `Work.take` returns this if a log entry is unusable.
 MISSING: Final = object()
-#: A whole call is logged with its fingerprint if it is one of the first ones, each so many, or longer than so many seconds. A machine
-#: begins to fast-forward only at such a call.
+#: A replicated forward pass is logged with its fingerprint if it is among the first FIRST_MARKED, once every MARKED_EVERY passes, and
+#: if it takes longer than MARKED_SECONDS. A peer can start to fast-forward only at such a pass.
 FIRST_MARKED: Final = 4
 MARKED_EVERY: Final = 16
 MARKED_SECONDS: Final = 0.02
-#: The name of a call in the log ends with this text if it was bypassed (profile/bypass.py).
+#: The suffix of a log entry's name if the forward pass bypassed the engine (profile/bypass.py).
 BYPASSED: Final = " bypassed"
 NO_MEMORY: Final = (
     "warning: the device ran out of memory for {} samples of {}; this peer's shards have at most {} samples from now on"
@@ -39,16 +39,14 @@ class Work(ABC):
     """One call. name: as in `Entry`. rows, work: as in `Cost`."""
 
     def __init__(self, exchanges: Exchanges, kind: Kind, name: str, rows: int, work: int, *, is_training: bool) -> None:
-        self.exchanges, self.kind, self.name, self.rows, self.work, self.is_training = (
-            exchanges,
-            kind,
-            name,
-            rows,
-            work,
-            is_training,
-        )
+        self.exchanges = exchanges
+        self.kind = kind
+        self.name = name
+        self.rows = rows
+        self.work = work
+        self.is_training = is_training
         self.position: Position = ()
-        self.num_computing = 0  # the rows that this machine has last begun to compute
+        self.num_computing = 0
 
     @property
     def num_samples(self) -> int:
@@ -98,15 +96,18 @@ class Work(ABC):
 
 def rows_of(division: Division) -> dict[int, range]:
     """Return the rows of each shard."""
-    found, start = {}, 0
+    found = {}
+    start = 0
     for shard, count in division.items():
-        found[shard], start = range(start, start + count), start + count
+        found[shard] = range(start, start + count)
+        start += count
     return found
 
 
 def carry_out(work: Work, position: Position) -> Any:
     """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
-    exchanges, work.position = work.exchanges, position
+    exchanges = work.exchanges
+    work.position = position
     work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
     try:
         with exchanges.gain.calling(work.kind, work.work):
@@ -118,7 +119,8 @@ def carry_out(work: Work, position: Position) -> Any:
         with exchanges.inside():
             if (entry := exchanges.wait_for(position)) is None:
                 raise
-            costs, half = work.kind.costs, max(work.num_computing // 2, 1)
+            costs = work.kind.costs
+            half = max(work.num_computing // 2, 1)
             if not 0 < costs.max_rows <= half:
                 costs.max_rows = half
                 exchanges.gain.report_at_once()
@@ -131,36 +133,42 @@ def carry_out(work: Work, position: Position) -> Any:
 
 
 def _carry_out(work: Work, position: Position) -> Any:
-    exchanges, kind = work.exchanges, work.kind
-    sheet, account = exchanges.gain.sheet, whole_account(kind)
+    exchanges = work.exchanges
+    kind = work.kind
+    sheet = exchanges.gain.sheet
+    account = whole_account(kind)
     bypasses = exchanges.gain.bypass.is_active and exchanges.is_exact
     reports_rarely = bypasses or kind.number in exchanges.link.view.plan.teams
     entry = exchanges.lookup(position, will_exchange=reports_rarely, kind=kind.number)
-    if bypasses if entry is None else entry.name == work.name + BYPASSED:
+    is_bypassed = bypasses if entry is None else entry.name == work.name + BYPASSED
+    if is_bypassed:
         return _bypass(work, position)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if team and exchanges.is_exact:
         with sheet.on(sheet.phase):
-            _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
+            _ = work.mark  # this waits for earlier kernels, whose time must not count for this forward pass
     if entry is not None or team:
         with exchanges.inside():
             if team and exchanges.is_open(position):
                 entry = _share(work, team)
-            if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
-                return result
+            if entry is not None and entry.position == position:
+                result = _take(work, entry)
+                if result is not MISSING:
+                    return result
     kind.costs.laps.add("whole", work.work)
     if work.is_training:
         exchanges.gain.whole_calls.setdefault(kind, 0.0)
-    is_inside = entry is not None and entry.position != position
-    if (work.has_parts and not (work.is_pure and entry is not None and not is_inside)) or (
-        is_inside and not exchanges.is_exact
-    ):
+    has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
+    has_own_entry = entry is not None and not has_inner_entry
+    may_shard_submodules = work.has_parts and not (work.is_pure and has_own_entry)
+    if may_shard_submodules or (has_inner_entry and not exchanges.is_exact):
         with exchanges.scope(position), sheet.on(account):
             result = work.plain()
         return _log(work, (*position, LAST), result)
     with sheet.on(sheet.phase):
         work.wait_for_device()
-    began, work.num_computing = time.monotonic(), work.rows
+    began = time.monotonic()
+    work.num_computing = work.rows
     with exchanges.inside(account):
         result, data = work.whole() if work.is_pure else (work.plain(), None)
         work.wait_for_device()
@@ -175,17 +183,11 @@ def _carry_out(work: Work, position: Position) -> Any:
     was_measured = kind.costs.whole_rate
     kind.costs.add_whole(work.work, seconds)
     is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
-    exchanges.record(
-        Entry(
-            position,
-            work.name,
-            work.mark if is_marked and work.is_training and exchanges.is_exact else None,
-            seconds=seconds,
-            data=join([data]),
-        )
-    )
+    fingerprint = work.mark if is_marked and work.is_training and exchanges.is_exact else None
+    exchanges.record(Entry(position, work.name, fingerprint, seconds=seconds, data=join([data])))
     exchanges.drift.see_whole_call()
-    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:  # so the plan arrives before the next call
+    # Report the first measurement immediately, so that the plan arrives before the next forward pass.
+    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:
         exchanges.gain.report_at_once()
         with exchanges.inside():
             exchanges.ask("", (*position, 0))
@@ -206,7 +208,8 @@ def _bypass(work: Work, position: Position) -> Any:
 
 def _share(work: Work, team: dict[int, float]) -> Entry | None:
     """Return the entry of a call that the plan shares. If one machine can't divide it, none does, and all adopt its obstacle."""
-    exchanges, kind = work.exchanges, work.kind
+    exchanges = work.exchanges
+    kind = work.kind
     answer = _divide(work, team)
     if answer is None and exchanges.is_open(work.position):
         answer = exchanges.veto(work.position, kind.number, kind.recipe.obstacle if kind.recipe else "")
@@ -214,12 +217,13 @@ def _share(work: Work, team: dict[int, float]) -> Entry | None:
         return answer
     if answer.obstacle and kind.recipe is not None and not kind.recipe.obstacle:
         kind.refuse(answer.obstacle)
-    return exchanges.lookup(work.position)  # a machine that has passed the call can have an entry of an earlier leader
+    return exchanges.lookup(work.position)  # a peer that is ahead can have an entry from a previous leader
 
 
 def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
     """Exchange the shards of a call, if it can be divided."""
-    exchanges, kind = work.exchanges, work.kind
+    exchanges = work.exchanges
+    kind = work.kind
     if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
         return None
     division = divide_rows(team, work.rows, exchanges.gain.min_rows(kind))
@@ -229,10 +233,12 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
 
     def compute(shard: int, division: Division) -> tuple[bytes, bool]:
         if (rows := rows_of(division)[shard]) not in done:
-            began, work.num_computing = time.monotonic(), len(rows)
+            began = time.monotonic()
+            work.num_computing = len(rows)
             with exchanges.gain.sheet.on("shards again" if done else "shards"):
                 done[rows] = work.shard(rows)
-            seconds, fraction = time.monotonic() - began, len(rows) / work.rows
+            seconds = time.monotonic() - began
+            fraction = len(rows) / work.rows
             if len(done) == 1:
                 kind.costs.add_shard(work.work * fraction, seconds)
                 exchanges.gain.add_shard(kind, fraction, seconds)
@@ -247,7 +253,8 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
 
 
 def _take(work: Work, entry: Entry) -> Any:
-    exchanges, costs = work.exchanges, work.kind.costs
+    exchanges = work.exchanges
+    costs = work.kind.costs
     may_skip = exchanges.link.view.may_skip and entry.fingerprint is not None
     if not work.is_pure or (exchanges.is_exact and not entry.division and not may_skip):
         return MISSING
@@ -261,15 +268,17 @@ def _take(work: Work, entry: Entry) -> Any:
     if result is not MISSING:
         exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
         has_rows = exchanges.slot in entry.sources.values()
-        costs.laps.add(
-            "shared" if has_rows and exchanges.is_exact else "logged" if entry.division else "skipped", work.work
-        )
+        if has_rows and exchanges.is_exact:
+            costs.laps.add("shared", work.work)
+        else:
+            costs.laps.add("logged" if entry.division else "skipped", work.work)
         if not has_rows:
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division and exchanges.is_exact:
             exchanges.gain.add_sharded(work.kind)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
-            costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
+            costs.num_shared += 1
+            costs.num_exchanges += 1
     return result
 
 

@@ -23,7 +23,7 @@ from grapevine.system.torch_internals import (
 )
 from grapevine.training.devices import generator_state, is_accelerator, restore_generator, seed_accelerator
 
-#: The forward hooks of these packages only prepare a call. A trial still checks them.
+#: The forward hooks of these packages only prepare a forward pass. The shardability check still covers them.
 KNOWN_PACKAGES: Final = {"torch", "transformers", "peft", "accelerate"}
 
 

@@ -15,12 +15,12 @@ from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
 from grapevine.script.devices.transfers import fetch
 from grapevine.system.torch_internals import as_plain_tensors
 
-#: An input is folded into so many sums. It is a prime, so that another order of the rows gives other sums.
+#: An input is summarized by this many sums. It is a prime, so that reordering the samples changes the sums.
 NUM_SUMS: Final = 13
-#: So many tensors of the inputs and of the weights count, and so many elements of each weight.
+#: A fingerprint covers at most MAX_TENSORS inputs and as many parameters, and NUM_ELEMENTS elements of each parameter.
 MAX_TENSORS: Final = 12
 NUM_ELEMENTS: Final = 3
-#: The tolerance for inputs with 16 bits.
+#: The tolerance for half-precision inputs.
 HALF_TOLERANCE: Final = 3e-2
 
 
@@ -36,7 +36,8 @@ def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], input
         trained = _some([each for each in parameters if each.requires_grad] or list(parameters))
         samples = [_samples(each) for each in trained if _is_dense(each)]
         values = [each.tolist() for each in fetch([*samples, *chain.from_iterable(map(_sums, inputs))])]
-    weights, sums = values[: len(samples)], values[len(samples) :]
+    weights = values[: len(samples)]
+    sums = values[len(samples) :]
     is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
     return Fingerprint(
         settings,
@@ -62,7 +63,8 @@ def _samples(parameter: Tensor) -> Tensor:
     """Return elements along the longest dimension. They are the same in each memory format."""
     if not parameter.dim() or not parameter.numel():
         return parameter.reshape(-1)
-    size = max(shape := parameter.shape)
+    shape = parameter.shape
+    size = max(shape)
     step = size // NUM_ELEMENTS + 1
     return parameter.as_strided((-(-size // step),), (step * parameter.stride(shape.index(size)),))
 
@@ -83,7 +85,8 @@ def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:
     sums: dict[str, float] = {}
     for group in groups:
         for name, value in group.items():
-            for each in value if isinstance(value, tuple | list) and name != "params" else (value,):
+            elements = value if isinstance(value, tuple | list) and name != "params" else (value,)
+            for each in elements:
                 if isinstance(each, int | float):
                     sums[name] = sums.get(name, 0.0) + each
     return tuple(sums[name] for name in sorted(sums))

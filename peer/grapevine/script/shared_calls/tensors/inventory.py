@@ -19,7 +19,8 @@ class Inventory:
     """What a module contains at present. It does not keep the module itself alive."""
 
     def __init__(self, module: nn.Module) -> None:
-        layers, self.parameters = list(module.modules()), list(module.parameters())
+        layers = list(module.modules())
+        self.parameters = list(module.parameters())
         self.submodules = layers[1:]
         self.requires_grad: list[bool] = list(map(_requires_grad, self.parameters))
         self.trained = list(compress(self.parameters, self.requires_grad))
@@ -32,7 +33,8 @@ class ReusableInventory(Inventory):
         super().__init__(module)
         layers = [module, *self.submodules]
         tables: list[dict[str, Any]] = [*map(own_children, layers), *map(own_parameters, layers)]
-        self._empty, self._views = [each for each in tables if not each], [each.values() for each in tables if each]
+        self._empty = [each for each in tables if not each]
+        self._views = [each.values() for each in tables if each]
         self._values = list(chain.from_iterable(self._views))
         self._num_hooks = RemovableHandle.next_id
 

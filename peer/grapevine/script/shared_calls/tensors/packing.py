@@ -15,15 +15,16 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import join, split
 from grapevine.script.devices.transfers import bytes_of, fetch
 
-#: A result travels with its call, and is logged, if it has at most so many bytes: in training, in an evaluation, and inside an object
-#: together with the other ones there. All results of a call have at most the last number.
+#: An output up to this size is sent and logged with its forward pass, in training and in evaluation. Larger ones are gathered on demand.
 TRAINING_BYTES: Final = 1 << 18
 EVALUATION_BYTES: Final = 1 << 20
+#: The limit for the total size of the outputs inside objects, such as a key-value cache.
 OBJECT_BYTES: Final = 1 << 14
+#: The limit for the total size of the outputs that are sent with one forward pass.
 CALL_BYTES: Final = 1 << 21
-#: A full log keeps the values of tensors with so few elements, such as a loss.
+#: When the log is full, it keeps only the values of tensors with at most this many elements, such as a loss.
 FEW: Final = 16
-#: Headers repeat in each step. Those of at most so many bytes are parsed only once.
+#: Headers repeat in every step, so those up to this size are parsed only once.
 CACHED_BYTES: Final = 1 << 12
 
 
@@ -58,12 +59,16 @@ def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 
 
 def travelling(sizes: Sequence[int], in_objects: Collection[int], *, is_training: bool) -> list[bool]:
     """Return which results travel with their call. sizes: their bytes for the whole batch. in_objects: the numbers of those in objects."""
-    limit, left = TRAINING_BYTES if is_training else EVALUATION_BYTES, CALL_BYTES
+    limit = TRAINING_BYTES if is_training else EVALUATION_BYTES
+    left = CALL_BYTES
     are_objects_small = sum(sizes[number] for number in in_objects) <= OBJECT_BYTES
     chosen = []
     for number, size in enumerate(sizes):
-        chosen.append(size <= 8 * FEW or (size <= min(limit, left) and (are_objects_small or number not in in_objects)))
-        left -= size * chosen[-1]
+        is_tiny = size <= 8 * FEW
+        fits = size <= min(limit, left) and (are_objects_small or number not in in_objects)
+        chosen.append(is_tiny or fits)
+        if chosen[-1]:
+            left -= size
     return chosen
 
 
@@ -78,12 +83,16 @@ def on_host(results: Sequence[Packed]) -> list[Packed]:
 
 def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
     """Return the bytes of results. extra: further values, as JSON can store them."""
-    rows, values = [], ([], [])  # type: list[Any], tuple[list[bytes], list[bytes]]
+    rows: list[Any] = []
+    small: list[bytes] = []
+    large: list[bytes] = []
     for each in on_host(results):
-        rows.append([str(each.dtype)[6:], *each[1:6]])
+        dtype = str(each.dtype).removeprefix("torch.")
+        rows.append([dtype, each.shape, each.requires_grad, each.dim, each.weight, each.travels])
         if each.value is not None:
-            values[each.value.numel() > FEW].append(bytes_of(each.value).numpy().tobytes())
-    return join([json.dumps([rows, extra]).encode(), *map(b"".join, values)])
+            section = large if each.value.numel() > FEW else small
+            section.append(bytes_of(each.value).numpy().tobytes())
+    return join([json.dumps([rows, extra]).encode(), b"".join(small), b"".join(large)])
 
 
 def unpack(data: bytes) -> tuple[list[Packed], Any]:
@@ -91,15 +100,19 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
     try:
         header, *values = split(data)
         described, extra = (_read_known_header if len(header) <= CACHED_BYTES else _read_header)(header)
-        results, starts = [], [0, 0]
+        results = []
+        starts = [0, 0]
         for each in described:
-            dtype, count, value = each.dtype, math.prod(each.shape), None
-            if each.travels and (part := int(count > FEW)) < len(values):
-                start, starts[part] = starts[part], starts[part] + count * dtype.itemsize
-                content = bytearray(values[part][start : starts[part]])
-                value = (torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)).view(
-                    each.shape
-                )
+            dtype = each.dtype
+            count = math.prod(each.shape)
+            value = None
+            section = 1 if count > FEW else 0
+            if each.travels and section < len(values):
+                start = starts[section]
+                starts[section] += count * dtype.itemsize
+                content = bytearray(values[section][start : starts[section]])
+                flat = torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)
+                value = flat.view(each.shape)
             results.append(Packed(*each[:-1], value))
     except (TypeError, AttributeError, RuntimeError, RecursionError):
         raise ValueError("invalid results") from None
@@ -108,7 +121,8 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
 
 def _read_header(header: bytes) -> tuple[list[Packed], Any]:
     """Return (the results without their values, the further values)."""
-    (rows, extra), results = json.loads(header), []
+    rows, extra = json.loads(header)
+    results = []
     for name, shape, requires_grad, dim, weight, travels in rows:
         dtype = getattr(torch, name)
         if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):

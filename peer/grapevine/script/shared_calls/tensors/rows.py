@@ -10,7 +10,7 @@ from torch import Tensor
 
 from grapevine.script.devices.transfers import upload
 
-#: Consecutive rows, or the numbers of any rows on the CPU.
+#: A range of samples, or a CPU tensor of sample indices.
 Rows: TypeAlias = range | Tensor
 
 

@@ -15,7 +15,7 @@ from grapevine.script.shared_calls.tensors.subclasses import Metadata, ResultTyp
 from grapevine.script.shared_calls.tensors.subclasses import Opaque as Opaque
 from grapevine.system.torch_internals import TREE_NODES
 
-#: Deeper or larger values are not taken apart.
+#: Deeper or larger values are not flattened.
 MAX_DEPTH: Final = 8
 MAX_LEAVES: Final = 4096
 
@@ -65,9 +65,8 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
         builder = visit(value, 0, False)
     finally:
         del visit  # it refers to itself, which would keep the leaves alive until a garbage collection
-    metadata = {
-        place: found for place, leaf in enumerate(leaves) if isinstance(leaf, Tensor) and (found := Metadata.of(leaf))
-    }
+    candidates = ((place, Metadata.of(leaf)) for place, leaf in enumerate(leaves) if isinstance(leaf, Tensor))
+    metadata = {place: found for place, found in candidates if found is not None}
     return Tree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder, metadata)
 
 
@@ -85,16 +84,12 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
         children, context = known.flatten_fn(node)
         return children, str(context), lambda values: known.unflatten_fn(values, context), False
     is_data = is_dataclass(node) or isinstance(node, UserDict)
-    if (
-        not (is_data or objects)
-        or callable(node)
-        or isinstance(node, dict | list | tuple)
-        or not hasattr(node, "__dict__")
-    ):
+    is_unsupported = callable(node) or isinstance(node, dict | list | tuple)
+    if not (is_data or objects) or is_unsupported or not hasattr(node, "__dict__"):
         if objects and isinstance(node, type):
             return (), node.__name__, lambda _: node, True
         raise Opaque
-    # The tokens of a tokenizer have a list of its own objects beside their tensors.
+    # A tokenizer's `BatchEncoding` holds a list of opaque objects beside its tensors.
     names = ("data",) if isinstance(node, UserDict) else tuple(vars(node))
     try:
         empty = copy.copy(node)
@@ -112,7 +107,8 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
 
 def unwrapped(arguments: Tree) -> Tree | None:
     """Return a tree whose leaves are plain tensors, and that builds them with their classes and attributes. None if that is impossible."""
-    metadata, builder = arguments.metadata, arguments.builder
+    metadata = arguments.metadata
+    builder = arguments.builder
     if not metadata:
         return arguments
     if any(each.attributes is None for each in metadata.values()):

@@ -33,8 +33,9 @@ class Admission:
 
     def __init__(self) -> None:
         self._open: list[nn.Module] = []
-        self._parts = WeakSet[nn.Module]()  # the modules inside the models
-        self._refused_at: dict[bool, Position] = {}  # the last outermost call with a refusal, for new and known kinds
+        self._parts = WeakSet[nn.Module]()  # the submodules of all models
+        # The last outermost forward pass in which a check was refused, for new (True) and known (False) call signatures.
+        self._refused_at: dict[bool, Position] = {}
 
     @contextmanager
     def inside(self, module: nn.Module) -> Iterator[None]:
@@ -60,7 +61,8 @@ class Admission:
 
     def admits(self, exchanges: Exchanges, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
         """Return the decision of the cluster about a check that is not free. It takes a round trip to the leader."""
-        is_new, call = kind.recipe is None, exchanges.position[:2]
+        is_new = kind.recipe is None
+        call = exchanges.position[:2]
         # One refusal stands for the later inner modules. A late peer repeats failed checks at other calls, so these ask separately.
         is_queued = kind.is_unchecked and exchanges.is_nested
         if is_queued and self._refused_at.get(is_new) == call:

@@ -35,15 +35,15 @@ from grapevine.script.shared_calls.trials.observing import Seen
 from grapevine.script.shared_calls.trials.rounding import SMALL_COUNT, error_of
 from grapevine.script.shared_calls.trials.sandbox import How, Run
 
-#: An error may be so many times the measured one.
+#: An error may exceed the measured rounding error by this factor.
 MARGIN: Final = 3.0
-#: No measurement excuses a larger relative error of a result.
+#: A larger relative error of an output is never attributed to rounding.
 LARGEST_ERROR: Final = 0.5
 #: Gradients with a smaller relative error are equal.
 EQUAL_GRADIENTS: Final = 1e-3
-#: Rounding can switch a ReLU, and change the gradient of a few rows by much. So gradients must differ for so many sets of rows.
+#: Rounding can flip a ReLU, which changes the gradient of a small batch a lot. So the check fails only if this many probe batches differ.
 NUM_SETS: Final = 3
-#: A call that decides by random numbers is also tried with these values.
+#: A model that branches on random numbers is also checked with these values in their place.
 EXTREMES: Final = (1e-4, 1 - 1e-4)
 
 
@@ -59,14 +59,17 @@ class Comparison:
         size: int,
         first_rows: Sequence[int],
     ) -> None:
-        self.cuts, self.size = cuts, size
-        self._compute, self._leaves, self._first_rows = run, leaves, first_rows
+        self.cuts = cuts
+        self.size = size
+        self._compute = run
+        self._leaves = leaves
+        self._first_rows = first_rows
         self._chance = How().chance
         self._recipe = Recipe("")
-        self._noise: list[float] = []  # the measured rounding of each result
+        self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
-        self._independent: set[int] = set()  # the results that have passed the test at the same shape
-        self._pieces: list[Run] = []  # of the whole batch, if their gradients can stand for those of the few rows
+        self._independent: set[int] = set()  # the outputs that passed the independence test
+        self._pieces: list[Run] = []  # the shards of the full batch, if the gradient comparison can reuse them
 
     def _run(self, leaves: Sequence[Any], how: How) -> Run:
         return self._compute(leaves, how._replace(chance=self._chance))
@@ -76,13 +79,15 @@ class Comparison:
         count = min(count or (3 if self.size >= 8 else 2), self.size)
         spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
         rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
-        self._few, self._num_few = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu")), count
+        self._few = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
+        self._num_few = count
         self._of_few = self._run(self._few, How(seeds=_seeds))
         return self._of_few
 
     def complete(self, recipe: Recipe) -> Recipe:
         """Return the recipe with its joins."""
-        self._recipe, size = recipe._replace(num_rows=self.size), self.size
+        self._recipe = recipe._replace(num_rows=self.size)
+        size = self.size
         while True:
             try:
                 self._compare_batch(size)
@@ -93,7 +98,7 @@ class Comparison:
                 size = max(size // 2, self._num_few)
         try:
             self._compare_few(1)
-        except Exception as error:  # `squeeze` and others treat a single row differently
+        except Exception as error:  # `squeeze` and others treat a single sample differently
             if self.size < 4 or (isinstance(error, Contradicted) and error.args[0] != SHAPES):
                 raise
             self.begin(5)
@@ -103,7 +108,8 @@ class Comparison:
     def _compare_batch(self, size: int) -> None:
         leaves = cut_rows(self._leaves, self.cuts, range(size))
         whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
-        split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1  # an odd number divides groups of rows
+        # An odd split point cuts through groups of related samples, such as pairs.
+        split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1
         halves = range(split), range(split, size)
         if whole.gradients:
             self._compare_with_gradients(halves)
@@ -115,7 +121,8 @@ class Comparison:
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
         """Compare a batch of only the few rows. The backward passes need the joins, which are known only after both pieces.
         So each piece guesses them, and its gradients are used if it was right."""
-        whole, guesses = self._of_few, dict[range, tuple[tuple[Join, ...], float]]()
+        whole = self._of_few
+        guesses: dict[range, tuple[tuple[Join, ...], float]] = {}
 
         def seeds(rows: range, results: list[Tensor], seen: Seen) -> list[Tensor | None]:
             if len(results) != len(whole.results):
@@ -130,7 +137,8 @@ class Comparison:
             return found
 
         def is_right(rows: range) -> bool:
-            (joins, share), recipe = guesses.get(rows, ((), 0.0)), self._recipe
+            joins, share = guesses.get(rows, ((), 0.0))
+            recipe = self._recipe
             return joins == recipe.joins and (
                 "mean" not in joins or math.isclose(share, self._share(recipe.counts, self._few, rows), rel_tol=EQUAL)
             )
@@ -145,7 +153,8 @@ class Comparison:
             return
         for number in range(1, NUM_SETS + 1):
             hows = [How(self.cuts, rows, partial(self._seeds_of, rows)) for rows in halves]
-            pieces, self._pieces = self._pieces or self._compare(self._few, self._of_few, hows), []
+            pieces = self._pieces or self._compare(self._few, self._of_few, hows)
+            self._pieces = []
             if self._has_same_gradients(pieces):
                 break
             if number == NUM_SETS:
@@ -172,7 +181,8 @@ class Comparison:
         """Compute two pieces, and compare their results with the whole ones. The first comparison finds the joins."""
         if _has_nan(whole):
             raise Contradicted(UNCLEAR)
-        runs, recipe = [self._run(leaves, how) for how in hows], self._recipe
+        runs = [self._run(leaves, how) for how in hows]
+        recipe = self._recipe
         halves = [how.rows for how in hows if isinstance(how.rows, range)]
         if not all(recipe.form and run.form.matches(recipe.form) for run in (whole, *runs)):
             raise Contradicted(RESULTS)
@@ -188,7 +198,8 @@ class Comparison:
         errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
         del columns
         runs = [run._replace(results=[]) for run in runs]
-        if unequal := {number: error for number, error in enumerate(errors) if error > EQUAL}:
+        unequal = {number: error for number, error in enumerate(errors) if error > EQUAL}
+        if unequal:
             is_rounding = (
                 max(errors) < LARGEST_ERROR
                 and self._are_independent(unequal.keys() - self._independent, leaves, whole, halves[1].stop)
@@ -201,11 +212,12 @@ class Comparison:
     def _share(self, ways: counts.Counts, leaves: list[Any], rows: range) -> float:
         return float(counts.weights_of(ways, leaves, self.cuts)[0][rows.start : rows.stop].sum())
 
-    # the same shape
+    # Independence tests, which keep the batch shape fixed
 
     def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
         """Return whether these results pass the tests at the same shape. Each test runs once, for all results of its kind."""
-        joins, errors = self._recipe.joins, dict[int, float]()
+        joins = self._recipe.joins
+        errors: dict[int, float] = {}
         if any(isinstance(joins[number], int) for number in numbers):
             errors |= self._errors_of_kept_rows(leaves, whole, size)
         if not all(isinstance(joins[number], int) for number in numbers):
@@ -213,7 +225,7 @@ class Comparison:
         self._independent |= errors.keys()
         if max(errors.values(), default=0.0) <= EQUAL:
             return True
-        # A kernel that adds with atomics has other results each time. Then only the measured rounding is a limit.
+        # A kernel that uses atomic additions is nondeterministic. Then the limit is the difference between two identical runs.
         again = self._run(leaves, How()).results
         return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
 
@@ -221,7 +233,7 @@ class Comparison:
         """Keep a quarter of the rows, and replace the others by the last kept one. Rows that are sorted by length stay so."""
         kept = range(-(-size // 4))
         run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
-        # If the data decide about the shapes inside, as with a mixture of experts, this is no comparison at the same shape.
+        # If inner shapes depend on the data, as in a mixture of experts, the two runs round differently and can't be compared.
         errors = {}
         for number, join in enumerate(self._recipe.joins):
             if isinstance(join, int):
@@ -233,7 +245,8 @@ class Comparison:
         """For a sum over independent rows, f(a, b) + f(b, a) = f(a, a) + f(b, b)."""
         numbers = [number for number, join in enumerate(self._recipe.joins) if not isinstance(join, int)]
         shares = counts.weights_of(self._recipe.counts, self._few, self.cuts)[0]
-        terms, paths = {number: list[Tensor]() for number in numbers}, set()
+        terms = {number: list[Tensor]() for number in numbers}
+        paths = set()
         for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
             run = self._run(self._few, How(self.cuts, pair))
             paths.add(run.seen.path)
@@ -242,20 +255,23 @@ class Comparison:
                 terms[number].append(weight * run.results[number].float().nan_to_num())
             del run
         errors = dict.fromkeys(numbers, 0.0)
-        for number, (ab, ba, aa, bb) in terms.items() if len(paths) == 1 else ():
-            result, roundoff = self._of_few.results[number], self._of_few.seen.scalar_roundoff
+        if len(paths) != 1:
+            return errors
+        for number, (ab, ba, aa, bb) in terms.items():
+            result = self._of_few.results[number]
+            roundoff = self._of_few.seen.scalar_roundoff
             roundoff = max(roundoff, torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0)
             errors[number] = error_of(ab + ba, aa + bb, float(aa.norm() + bb.norm())) - MARGIN * roundoff
         return errors
 
-    # measured rounding
+    # Rounding errors
 
     def _are_rounded(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
         """Return whether rounding explains these errors. It is measured with the few rows, and if necessary with these."""
 
         def explains() -> bool:
             floors = [whole.seen.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
-            if max(self._noise) > EQUAL:  # a comparison of rounded floats can give another whole number
+            if max(self._noise) > EQUAL:  # rounding can also change an integer output, such as an argmax
                 floors = [floor or 1 / SMALL_COUNT / MARGIN for floor in floors]
             return all(error <= MARGIN * max(self._noise[number], floors[number]) for number, error in errors.items())
 
@@ -276,7 +292,7 @@ class Comparison:
             errors = errors.clamp(min=max(float(errors.mean()), plain.seen.roundoff))
             self._gradient_noise = errors if self._gradient_noise is None else errors.maximum(self._gradient_noise)
 
-    # gradients
+    # Gradients
 
     def _seeds_of(self, rows: range, *_: object) -> list[Tensor | None]:
         return self._weighted_seeds(rows, self._recipe.joins, self._share(self._recipe.counts, self._few, rows))
@@ -317,7 +333,8 @@ def _seeds(results: list[Tensor], *_: object) -> list[Tensor | None]:
     """Return irregular gradients of about the same norm for all results."""
     seeds: list[Tensor | None] = []
     for number, each in enumerate(results):
-        count, seed = each.numel(), None
+        count = each.numel()
+        seed = None
         if count and each.is_floating_point():
             pattern = torch.arange(min(count, 1021), device=each.device).add(number + 1).square().sin() / count**0.5
             seed = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)

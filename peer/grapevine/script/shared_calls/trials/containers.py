@@ -21,9 +21,12 @@ class Containers:
     """values: those of all dicts."""
 
     def __init__(self, dicts: Sequence[dict[Any, Any]], others: Sequence[Any]) -> None:
-        self._dicts, self._others = dicts, others
-        self._sizes, self._keys = self._present_sizes(), [*chain.from_iterable(map(dict.keys, dicts))]
-        self.values, self._items = [*self._present_values()], [*chain.from_iterable(others)]
+        self._dicts = dicts
+        self._others = others
+        self._sizes = self._present_sizes()
+        self._keys = [*chain.from_iterable(map(dict.keys, dicts))]
+        self.values = [*self._present_values()]
+        self._items = [*chain.from_iterable(others)]
 
     def _present_sizes(self) -> list[int]:
         return [*map(dict.__len__, self._dicts), *map(len, self._others)]
@@ -36,9 +39,11 @@ class Containers:
         present = chain(self._present_values(), *self._others)
         if self._present_sizes() == self._sizes and all(map(is_, present, chain(self.values, self._items))):
             return
-        keys, items = iter(self._keys), chain(self.values, self._items)
+        keys = iter(self._keys)
+        items = chain(self.values, self._items)
         for container, size in zip(chain(self._dicts, self._others), self._sizes, strict=True):
-            old, is_dict = [*islice(items, size)], isinstance(container, dict)
+            old = [*islice(items, size)]
+            is_dict = isinstance(container, dict)
             content = dict(zip(islice(keys, size), old, strict=True)) if is_dict else old
             now = dict.values(container) if is_dict else container
             if len(now) != size or not all(map(is_same, old, now)):
@@ -53,7 +58,10 @@ class Containers:
                     container[key] = value
             else:
                 container.clear()
-                (container.update if isinstance(container, set) else container.extend)(old)
+                if isinstance(container, set):
+                    container.update(old)
+                else:
+                    container.extend(old)
 
 
 def is_renewed(container: Any, old: Any) -> bool:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from grapevine.script.devices.transfers import bytes_of, overwrite
 from grapevine.system.torch_internals import has_storage, storage_id, version_of
 
-#: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger and trained tensors as operators.
+#: Tensors and arrays up to this many elements are copied. For larger or trainable tensors, the check intercepts the writing operators.
 MAX_ELEMENTS: Final = 1 << 16
 KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, numpy.random.Generator, torch.Generator)
 
@@ -50,8 +50,8 @@ class Contents:
         for tensor, data, (memory, version) in zip(self._tensors, self._data, self._marks, strict=True):
             if _mark(tensor)[0] != memory:
                 tensor.data = data
-            if not _is_copied(tensor):
-                is_complete &= _mark(tensor)[1] == version
+            if not _is_copied(tensor) and _mark(tensor)[1] != version:
+                is_complete = False
         for tensors, old in zip(self._small.values(), self._bytes, strict=True):
             for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
                 if not torch.equal(bytes_of(each), part):
@@ -97,8 +97,10 @@ def _set_state(value: Any, state: Any) -> None:
         value.set_state(torch.from_numpy(state))
     elif isinstance(value, numpy.random.Generator):
         value.bit_generator.state = state
+    elif value is random or isinstance(value, random.Random):
+        value.setstate(state)
     else:
-        (value.setstate if value is random or isinstance(value, random.Random) else value.set_state)(state)
+        value.set_state(state)
 
 
 def _is_equal(a: Any, b: Any) -> bool:

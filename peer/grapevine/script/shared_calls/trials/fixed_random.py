@@ -11,11 +11,11 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-#: These need no tensor for their distribution.
+#: The distributions of these operators have no tensor parameters.
 UNIFORM: Final = ("rand", "rand_like", "uniform")
 CONTINUOUS: Final = {*UNIFORM, "randn", "randn_like", "exponential", "cauchy", "log_normal"}
 WHOLE: Final = {"randint", "randint_like", "random", "geometric"}
-#: The first argument of these is about the mean of their result.
+#: The first argument of these operators approximates the mean of their result.
 AROUND_ARGUMENT: Final = ("poisson", "binomial", "standard_gamma", "sample_dirichlet")
 
 
@@ -29,14 +29,17 @@ def replace_draw(name: str, named: Mapping[str, Any], result: Any, value: float)
         result.fill_(value).mul_(named.get("std", 1.0)).add_(named.get("mean", 0.0))
     elif name == "bernoulli":
         chances = named.get("p", None if result is named["self"] else named["self"])
-        result.copy_(chances) if isinstance(chances, Tensor) else result.fill_(int(value >= 0.5))
+        if isinstance(chances, Tensor):
+            result.copy_(chances)
+        else:
+            result.fill_(int(value >= 0.5))
     elif name == "native_dropout":
         result[0].copy_(named["input"])
         result[1].fill_(True)
     elif name == "multinomial":
         order = named["self"].argsort(dim=-1, descending=True, stable=True)
         result.copy_(order[..., torch.arange(result.shape[-1], device=order.device) % order.shape[-1]])
-    elif name == "randperm":  # it mixes the rows, which the trial must see
+    elif name == "randperm":  # not the identity, because the check must detect that it mixes samples
         result.copy_(torch.arange(len(result), device=result.device).roll(1))
     elif name.lstrip("_") in AROUND_ARGUMENT:
         result.copy_(next(iter(named.values())))

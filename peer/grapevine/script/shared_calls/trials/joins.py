@@ -19,7 +19,9 @@ EQUAL: Final = 1e-5
 
 def weight_of(join: Join, share: float, fraction: float) -> float:
     """Return the weight of a shard's result. share: its weight in a mean. fraction: of the rows."""
-    return share if join == "mean" else fraction if join == "same" else 1.0
+    if join == "mean":
+        return share
+    return fraction if join == "same" else 1.0
 
 
 class Pieces(NamedTuple):
@@ -40,10 +42,12 @@ class Pieces(NamedTuple):
             return max(error_of(part, take_rows(whole, join, rows, size)) for part, rows in pairs)
         if join == "same" or any(part.shape != whole.shape for part in parts):
             return 0.0 if all(torch.equal(part, whole) for part in parts) else math.inf
-        weights = [1] * len(parts) if join == "sum" else self.shares if whole.is_floating_point() else None
+        weights = self.shares if whole.is_floating_point() else None
+        if join == "sum":
+            weights = [1] * len(parts)
         if weights is None or whole.dtype is torch.bool:
             return math.inf
-        # The mean of a piece without tokens is NaN.
+        # The mean of a shard without tokens is NaN.
         terms = [weight * part for weight, part in zip(weights, parts, strict=True) if weight]
         scale = sum(float(each.abs().float().norm()) for each in terms)
         return error_of(sum(terms, torch.zeros_like(whole)), whole, scale)
@@ -58,7 +62,7 @@ def possible_joins(whole: Tensor, parts: Sequence[Tensor]) -> list[Join]:
     sizes = (enumerate(zip(part.shape, whole.shape, strict=False)) for part in parts)
     if dims := [dim for each in sizes for dim, (a, b) in each if a != b]:
         return [min(dims)]
-    # A number that is equal for both pieces can be an accuracy, and a mean suits a constant too.
+    # A scalar that is equal for both shards can still be an accuracy, and averaging is correct for a constant too.
     return ["mean", "same", "sum"] if not whole.dim() and whole.any() else ["same", "sum", "mean"]
 
 

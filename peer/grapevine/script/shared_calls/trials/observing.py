@@ -19,7 +19,7 @@ from grapevine.script.shared_calls.trials.fixed_random import UNIFORM, replace_d
 from grapevine.script.shared_calls.trials.rounding import jitter, roundoff_of
 from grapevine.system import torch_internals as internals
 
-#: The default generators have this seed in a trial. A generator with another one belongs to the script.
+#: The seed of the default generators during a check. A generator with another seed belongs to the script.
 SEED: Final = 0x6772_6170
 #: The value of the argument `reduction` that means "mean".
 MEAN: Final = 1
@@ -50,8 +50,10 @@ class _Facts(NamedTuple):
 def _facts_of(operator: Any) -> _Facts:
     if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
         return _Facts(operator.name())
-    name, declared = operator.overloadpacket.__name__.rstrip("_"), internals.schema_of(operator).arguments
-    arguments, draws = [each.name for each in declared], torch.Tag.nondeterministic_seeded in operator.tags
+    name = operator.overloadpacket.__name__.rstrip("_")
+    declared = internals.schema_of(operator).arguments
+    arguments = [each.name for each in declared]
+    draws = torch.Tag.nondeterministic_seeded in operator.tags
     written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
     defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
     dropout = next((each for each in DROPOUT if each in arguments), None)
@@ -95,8 +97,10 @@ class Observer(internals.TorchDispatchMode):
 
     def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], chance: float, jitters: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.seen, self.obstacle = Seen(), ""
-        self._chance, self._jitters = chance, jitters
+        self.seen = Seen()
+        self.obstacle = ""
+        self._chance = chance
+        self._jitters = jitters
         self._made = set(map(_memory, statistics))
         self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
@@ -126,40 +130,52 @@ class Observer(internals.TorchDispatchMode):
             return self._dispatch(operator, args, options)
 
     def _dispatch(self, operator: Any, args: Any, options: Any) -> Any:
-        facts, options, seen = _facts_of(operator), options or {}, self.seen
+        facts = _facts_of(operator)
+        options = options or {}
+        seen = self.seen
         if facts.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)
         given = set(map(_memory, _tensors((*args, *options.values()))))
         is_of_rows = not self._of_rows.isdisjoint(given)
         result = operator(*args, **options) if facts.is_usual else self._run(operator, facts, [*args], {**options})
-        results, is_forward = _tensors((result,)), internals.backward_pass_id() < 0
+        results = _tensors((result,))
+        is_forward = internals.backward_pass_id() < 0
         for each in results:
             memory = _memory(each)
-            (self._of_rows.add if is_of_rows else self._of_rows.discard)(memory)
-            # The memory of an array of numpy can't be resized, and may belong to the script.
+            if is_of_rows:
+                self._of_rows.add(memory)
+            else:
+                self._of_rows.discard(memory)
+            # Storage that can't be resized comes from a numpy array, which may belong to the script.
             if memory not in given or (facts.name == "lift_fresh" and each.untyped_storage().resizable()):
                 self._made.add(memory)
-        if is_of_rows and results and (first := results[0]).is_floating_point() and not first.is_nested:
+        if not (is_of_rows and results):
+            return result
+        first = results[0]
+        if first.is_floating_point() and not first.is_nested:
             if is_forward:
                 seen.path = hash((seen.path, facts.name, *[each.shape for each in results]))
             if not first.dim():
                 seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
             if facts.sums and first.layout is torch.strided:
-                seen.roundoff = max(seen.roundoff, roundoff := roundoff_of(facts.name, first))
+                roundoff = roundoff_of(facts.name, first)
+                seen.roundoff = max(seen.roundoff, roundoff)
                 if self._jitters and self.has_made(first):
                     jitter(first, roundoff)
         return result
 
     def _run(self, operator: Any, facts: _Facts, args: list[Any], options: dict[str, Any]) -> Any:
-        name, named = facts.name, facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
+        name = facts.name
+        named = facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
         if name == internals.ITEM_OPERATOR:
             self.before_read(args[0])
         self.before_write(*map(named.get, facts.written))
         if named.get("training") or named.get("use_input_stats"):  # their schemas hide this write
             self.before_write(named.get("running_mean"), named.get("running_var"))
-        if (generator := named.get("generator")) is not None and generator.initial_seed() != SEED:
+        generator = named.get("generator")
+        if generator is not None and generator.initial_seed() != SEED:
             self.stop(KEEPS)
-        if named.get("scale_grad_by_freq"):  # a few rows would rarely show it
+        if named.get("scale_grad_by_freq"):  # it couples the samples, which a small batch would rarely reveal
             self.stop(MIXES)
         if facts.dropout and named.get(facts.dropout):
             self.seen.draws |= named.get("train", True)
@@ -170,7 +186,8 @@ class Observer(internals.TorchDispatchMode):
         result = operator(*args, **options)
         if facts.draws and not facts.dropout and named.get("train", named.get("training")) is not False:
             decides = name in UNIFORM or (isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2)
-            self.seen.draws, self.seen.decides = True, self.seen.decides or decides
+            self.seen.draws = True
+            self.seen.decides = self.seen.decides or decides
             replace_draw(name, named, result, self._chance if decides else 0.5)
         elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._of_rows:  # a random permutation
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
@@ -187,7 +204,7 @@ class Observer(internals.TorchDispatchMode):
         elif name in COMPARING and type(args[1]) is int:
             seen.compared.add(args[1])
         elif name in ("div", "reciprocal"):
-            divisor = args[name == "div"]
+            divisor = args[1] if name == "div" else args[0]
             if isinstance(divisor, int | float) or (isinstance(divisor, Tensor) and not divisor.dim()):
                 seen.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
         elif (name == "mean" or named.get("reduction") == MEAN) and isinstance(result, Tensor) and not result.dim():
@@ -197,9 +214,8 @@ class Observer(internals.TorchDispatchMode):
 class _Functions(TorchFunctionMode):
     """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
 
-    _READING = frozenset(
-        {"tolist", "numpy", "__array__", "__repr__"}
-    )  # by name, because state/read_hooks.py replaces them
+    # These are matched by name, because state/read_hooks.py replaces the methods.
+    _READING = frozenset({"tolist", "numpy", "__array__", "__repr__"})
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
@@ -212,7 +228,8 @@ class _Functions(TorchFunctionMode):
             self._observer.stop(HOOKS)
 
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
-        options, observer = options or {}, self._observer
+        options = options or {}
+        observer = self._observer
         if getattr(function, "__name__", "") in self._READING:
             observer.before_read(args[0])
         elif function in self._HOOKING:
@@ -224,11 +241,14 @@ class _Functions(TorchFunctionMode):
         if function is not F.batch_norm or not options.get("training"):
             return function(*args, **options)
         observer.before_write(args[1:3])
-        # A checkpoint repeats the layer in the backward pass, where each machine would update the statistics with its own shard.
+        # Activation checkpointing reruns the layer in the backward pass, where each peer would update the statistics from its own shard.
         if internals.backward_pass_id() >= 0:
             observer.stop(KEEPS)
         observer.seen.normalizes = True
-        x, weight, bias, ones = args[0], options.get("weight"), options.get("bias"), [1] * (args[0].dim() - 2)
+        x = args[0]
+        weight = options.get("weight")
+        bias = options.get("bias")
+        ones = [1] * (args[0].dim() - 2)
         norm = torch.linalg.vector_norm(x, dim=[*range(1, x.dim())], keepdim=True).float()
         scale = (norm.square() * (len(x) / x.numel()) + 1).rsqrt()
         x = x * (scale if weight is None else scale * weight.view(-1, *ones)).to(x.dtype)

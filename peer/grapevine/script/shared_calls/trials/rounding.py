@@ -13,13 +13,13 @@ from torch import Tensor
 
 #: The relative error of a long sum in float32, and of the operands of TF32. A GPU can use TF32 for only some shapes.
 FLOAT32, TF32 = 2.0**-16, 2.0**-11
-#: The same for bitsandbytes, which rounds all columns to 8 bits that have no outlier in the batch.
+#: The relative error of bitsandbytes, which quantizes a column to int8 unless it has an outlier in the batch.
 INT8: Final = 2.0**-6
-#: Tensors are compared in parts of about so many elements, which needs little memory.
+#: Tensors are compared in chunks of about this many elements, to save memory.
 PART: Final = 1 << 18
 #: A count that comes from comparisons of floats can be off by one. Its error is relative to at least this number.
 SMALL_COUNT: Final = 20.0
-#: A gradient is folded into so many sums. It is a prime, so that the rows of a matrix don't cancel each other.
+#: A gradient is summarized by this many sums. It is a prime, so that the rows of a matrix don't cancel each other.
 NUM_SUMS: Final = 251
 
 
@@ -54,10 +54,12 @@ def error_of(found: Tensor, expected: Tensor, scale: float = 0.0) -> float:
         if expected.dim():
             return float((found != expected).sum()) / max(expected.numel(), SMALL_COUNT)
         return abs(float(found) - float(expected)) / max(abs(float(expected)), SMALL_COUNT)
-    norms, dtype = [], torch.promote_types(expected.dtype, torch.float32)
+    norms = []
+    dtype = torch.promote_types(expected.dtype, torch.float32)
     for a, b in zip(_parts(found), _parts(expected), strict=True):
         is_mask = (a == b) & (b.abs() >= 1e4)  # masks make logits very small or infinite
-        a, b = a.masked_fill(is_mask, 0).to(dtype), b.masked_fill(is_mask, 0).to(dtype)
+        a = a.masked_fill(is_mask, 0).to(dtype)
+        b = b.masked_fill(is_mask, 0).to(dtype)
         norms.append(torch.stack([(a - b).norm(), b.norm()]))
     distance, norm = torch.stack(norms).norm(dim=0).tolist()
     error: float = distance / max(norm, scale, 1e-30)

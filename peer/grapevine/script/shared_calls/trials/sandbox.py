@@ -30,7 +30,7 @@ from grapevine.script.shared_calls.trials.rounding import NUM_SUMS, folded
 from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system import torch_internals as internals
 
-#: Returns the gradient of each result of a run, after its forward pass.
+#: Returns the `grad_outputs` for the backward pass of a run, given its outputs and its operator trace.
 Seeds: TypeAlias = Callable[[list[Tensor], Seen], Sequence[Tensor | None]]
 
 
@@ -66,9 +66,11 @@ class Sandbox:
     """compute: calls the module with (args, kwargs). counters: the numbers outside the module that its calls have changed."""
 
     def __init__(self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any]) -> None:
-        self.layers, self.parameters = list(module.modules()), list(module.parameters())
+        self.layers = list(module.modules())
+        self.parameters = list(module.parameters())
         self.counters: set[str] = set()
-        self._arguments, self._compute = arguments, compute
+        self._arguments = arguments
+        self._compute = compute
         self._precision = Precision(self.parameters[0].device)
         self._trained = [each for each in self.parameters if each.requires_grad and self._precision.records]
         self._statistics = statistics_of(self.layers)
@@ -86,10 +88,11 @@ class Sandbox:
             if internals.loaded_compiler() is not None:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             copies = {id(each): each.clone() for each in self._statistics}
-            for buffers in map(internals.own_buffers, self.layers if copies else ()):
-                if replaced := {name: each for name, each in buffers.items() if id(each) in copies}:
-                    stack.callback(buffers.update, replaced)
-                    buffers.update({name: copies[id(each)] for name, each in replaced.items()})
+            if copies:
+                for buffers in map(internals.own_buffers, self.layers):
+                    if replaced := {name: each for name, each in buffers.items() if id(each) in copies}:
+                        stack.callback(buffers.update, replaced)
+                        buffers.update({name: copies[id(each)] for name, each in replaced.items()})
             self._copies = [*copies.values()]
             self._watch = Watch(self.layers, self._copies)
             yield
@@ -99,13 +102,13 @@ class Sandbox:
         if how.seeds is not None or self._needs_graph or not self._precision.records:
             return self._run(leaves, how)
         try:
-            # This needs the memory of `no_grad`, but the module takes the branches of its training.
+            # Dropping the saved tensors uses as little memory as `no_grad`, but the module still takes its training branches.
             with saved_tensors_hooks(lambda _: None, _needs_graph):
                 return self._run(leaves, how)
         except RuntimeError as error:
             if "saved" not in str(error):
                 raise
-        self._needs_graph = True  # the module differentiates inside its call
+        self._needs_graph = True  # the module computes gradients inside its forward pass
         return self._run(leaves, how)
 
     def _run(self, leaves: Sequence[Any], how: How) -> Run:
@@ -114,7 +117,9 @@ class Sandbox:
         inputs = [each for each in leaves if records and _has_gradient(each)]
         leaves = leaves if how.rows is None else cut_rows(leaves, how.cuts, how.rows)
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
-        given, first, gradients = take_apart(arguments), internals.next_node_number(), dict[Tensor, Tensor]()
+        given = take_apart(arguments)
+        first = internals.next_node_number()
+        gradients: dict[Tensor, Tensor] = {}
         others = take_apart((arguments[0][1:], arguments[1]))
         observer = Observer(self._copies, [each for each in tensors_of(given) if each.dim()], how.chance, how.jitters)
         try:
@@ -123,11 +128,18 @@ class Sandbox:
                     if how.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
-                tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
-                results, depends, form = tensors_of(tree), {}, Form.of(tree, given)
+                tree = take_apart(result, objects=True)
+                fills = is_filled(arguments, result)
+                results = tensors_of(tree)
+                depends = {}
+                form = Form.of(tree, given)
                 if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
                     raise Opaque
-                if has_changed(others, (arguments[0][1:], arguments[1])) if fills else has_changed(given, arguments):
+                if fills:  # the first argument is the output, so it may change
+                    changed_arguments = has_changed(others, (arguments[0][1:], arguments[1]))
+                else:
+                    changed_arguments = has_changed(given, arguments)
+                if changed_arguments:
                     raise Contradicted(KEEPS)
                 if how.rows is None and not how.jitters:
                     if uses_foreign(results, [*self._trained, *tensors_of(given)], first, observer.has_made):

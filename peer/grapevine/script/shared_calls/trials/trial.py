@@ -36,12 +36,14 @@ class Trial:
     def __init__(
         self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any], min_batch_norm: int = 1
     ) -> None:
-        self._arguments, self._min_batch_norm = arguments, min_batch_norm
+        self._arguments = arguments
+        self._min_batch_norm = min_batch_norm
         self._sandbox = Sandbox(module, arguments, compute)
 
     def run(self, before: Recipe | None = None, first_rows: Sequence[int] = ()) -> Recipe:
         """Return what this trial and the one before show. first_rows: rows that must be among the few."""
-        sandbox, found = self._sandbox, list[Recipe]()
+        sandbox = self._sandbox
+        found: list[Recipe] = []
         if has_hooks(sandbox.layers, sandbox.parameters):
             return Recipe(HOOKS)
         if any(isinstance(layer, SCRIPT_MODULE) for layer in sandbox.layers):
@@ -69,17 +71,18 @@ class Trial:
         for dim, size in enumerate(next(iter(tensors.values())).shape[:2]):
             if size > 0 and (size == 1 or size not in self._arguments.lengths):
                 fitting = {place: leaf.shape[:2] for place, leaf in tensors.items() if size in leaf.shape[:2]}
-                # An argument with this size in two dimensions can be a mask for all rows.
+                # An argument with this size in two dimensions can be a mask that all samples share.
                 dims = (dim if shape[dim : dim + 1] == (size,) else shape.index(size) for shape in fitting.values())
                 found.append((dict(zip(fitting, dims, strict=True)), size))
         # A batch of one can be the second dimension of a sequence.
         yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
 
     def _try(self, comparison: Comparison, ways: counts.Counts) -> Recipe:
-        recipe, is_cpu = Recipe(ARGUMENTS), self._sandbox.parameters[0].is_cpu
+        recipe = Recipe(ARGUMENTS)
+        is_cpu = self._sandbox.parameters[0].is_cpu
         try:
             run = comparison.begin()
-            on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu > is_cpu)
+            on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu and not is_cpu)
             recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=ways)
             recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
             if self._sandbox.counters and not comparison.repeats_results():
@@ -87,7 +90,7 @@ class Trial:
             if comparison.size < 2:
                 return recipe.refused(ONE_ROW)
             if recipe.normalizes and comparison.size < 2 * self._min_batch_norm:
-                return recipe  # a batch that is large enough gets its own trial
+                return recipe  # too small to shard; a larger batch triggers another check
             return comparison.complete(recipe)
         except Contradicted as error:
             return recipe.refused(error.args[0])

@@ -30,7 +30,7 @@ from grapevine.script.shared_calls.trials.contents import KINDS, Contents
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
 
-#: Containers are watched down to this depth. Of larger ones, only the length is watched.
+#: Containers are watched down to MAX_DEPTH. For those with more than MAX_ITEMS items, only the length is watched.
 MAX_DEPTH: Final = 3
 MAX_ITEMS: Final = 2000
 MAX_CLASSES: Final = 1024
@@ -62,7 +62,8 @@ class Watch:
         objects: Sequence[object] = (),
         ignored: Collection[str] = (),
     ) -> None:
-        self._dicts, self._collections = list[Any](), list[Any]()
+        self._dicts: list[Any] = []
+        self._collections: list[Any] = []
         self._lengths: list[tuple[Any, int]] = []
         self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = [
             (vars(each), name, value) for each in objects for name, value in vars(each).items() if name not in ignored
@@ -99,14 +100,17 @@ class Watch:
             for name, value in vars(each).items():
                 if isinstance(value, (*_CONTAINERS, *KINDS)) and not name.startswith("__"):
                     self._add(value, 1)
-                elif name != "__init__" and isinstance(method := getattr(value, "__wrapped__", value), FunctionType):
-                    self._add_variables(method, depth)
+                elif name != "__init__":
+                    method = getattr(value, "__wrapped__", value)
+                    if isinstance(method, FunctionType):
+                        self._add_variables(method, depth)
 
     def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
         attributes = vars(owner)
         self._dicts.append(attributes)
         for name in filterfalse(skipped.__contains__, attributes):
-            if type(value := attributes[name]) not in _SWITCHES:
+            value = attributes[name]
+            if type(value) not in _SWITCHES:
                 self._add(value, depth + 1)
 
     def _add(self, value: Any, depth: int) -> None:
@@ -117,17 +121,21 @@ class Watch:
             self._held.append(value)
         elif isinstance(value, FunctionType):
             self._add_variables(value, depth)
-        elif isinstance(value, MethodType | partial):
-            for each in (value.func, *value.args) if isinstance(value, partial) else (value.__func__,):
+        elif isinstance(value, partial):
+            for each in (value.func, *value.args):
                 self._add(each, depth)
+        elif isinstance(value, MethodType):
+            self._add(value.__func__, depth)
         elif isinstance(value, type):
             self._add_class(value, depth)
         elif isinstance(value, (*_CONTAINERS, tuple)):
             if len(value) > MAX_ITEMS:
                 self._lengths.append((value, len(value)))
                 return
-            if not isinstance(value, tuple):
-                (self._dicts if isinstance(value, dict) else self._collections).append(value)
+            if isinstance(value, dict):
+                self._dicts.append(value)
+            elif not isinstance(value, tuple):
+                self._collections.append(value)
             for item in list(value.values() if isinstance(value, dict) else value):
                 self._add(item, depth + 1)
         elif isinstance(value, ModuleType) or not (depth == 1 or _own_classes(cast(type, type(value)))):
@@ -140,7 +148,8 @@ class Watch:
         if function in self._functions or depth > MAX_DEPTH or not _is_own(function.__code__.co_filename):
             return
         self._functions.add(function)
-        names, spaces = _names(function.__code__), [function.__globals__]
+        names = _names(function.__code__)
+        spaces = [function.__globals__]
         modules = (each for each in map(function.__globals__.get, names) if type(each) is ModuleType)
         spaces += [vars(each) for each in modules if _is_own(vars(each).get("__file__") or LIBRARIES[0])]
         places: list[tuple[Any, str]] = [(space, name) for space in spaces for name in names if name in space]
