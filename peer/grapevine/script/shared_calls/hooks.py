@@ -1,4 +1,4 @@
-"""Connects shared calls to torch: it sees the calls of modules, the steps of optimizers, and the steps of a Trainer."""
+"""Connects the default engine to torch by intercepting forward passes, backward passes, optimizer steps and `Trainer` steps."""
 
 from __future__ import annotations
 
@@ -70,8 +70,20 @@ MAX_OPTIMIZERS = 4
 
 
 class Hooks:
-    """connect: returns the interface to the protocol, when the script first needs it. on_first_step: called before the first training call.
-    has_trained: whether there has been one."""
+    """Patches torch so that the forward passes of an unchanged script can be sharded across peers.
+
+    Args:
+        connect: Returns the interface to the protocol. It is called when the script first needs the cluster.
+        group: The process group for all-reduces between the peers of this host.
+        network: The process group for all-reduces between hosts on a trusted network, if any.
+
+    Attributes:
+        on_first_step: Called before the first training forward pass.
+        has_trained: Whether a training forward pass has started.
+        is_active: Whether the hooks are in effect. False in forked children, such as data loader workers.
+        skipping: Avoids loading batches during a fast-forward, if set.
+        has_partial_loss: Whether `loss` covers only one of the step's backward passes, as with gradient accumulation.
+    """
 
     def __init__(self, connect: Callable[[], Exchanges], group: Group, network: TrustedNetwork | None = None) -> None:
         self.on_first_step: Callable[[], object] = lambda: None
@@ -105,6 +117,7 @@ class Hooks:
 
     @property
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
+        """The engine's main components. The first access connects to the daemon."""
         if self._parts is None:
             exchanges = self._connect()
             pending = PendingGradients(exchanges, self._group, self._network, self._placeholders)
@@ -120,7 +133,7 @@ class Hooks:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Share the calls inside a `with` block."""
+        """Install the hooks for the duration of a `with` block."""
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(after_in_child=self._stop)
         with self._patches as patches:
@@ -145,7 +158,10 @@ class Hooks:
         self.is_active = False
 
     def _is_outside(self) -> bool:
-        """Return whether the script's own code runs now, in a process that shares its calls."""
+        """Return whether the hooks apply now: they are active, and the training thread runs script code rather than engine code.
+
+        Until training starts, any thread that gets here with gradients enabled becomes the training thread.
+        """
         if not self.is_active:
             return False
         if self._parts is None:
@@ -163,18 +179,21 @@ class Hooks:
         return self.is_active and exchanges.link.is_idle and exchanges.is_outside() and not exchanges.is_nested
 
     def current_reads(self) -> Reads | None:
+        """Return the log for tensor values that the script reads, or None if reads are not logged at this point."""
         if self._parts is None or not (self.has_trained and self._is_outside()):
             return None
         exchanges, _, forward = self._parts
         return None if exchanges.is_nested else forward.reads
 
     def current_skipping(self) -> Skipping | None:
-        """Batches are logged wherever reads are."""
+        """Return the batch skipper, or None if batches are not logged at this point. They are logged wherever tensor reads are."""
         return None if self.current_reads() is None else self.skipping
 
     # Forward passes
 
     def _calling(self, call: Method) -> Method:
+        """Return the replacement for `nn.Module.__call__`, which routes forward passes through the engine."""
+
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or not self._is_outside() or not _can_be_shared(module):
                 return call(module, *args, **options)
@@ -198,7 +217,7 @@ class Hooks:
     def _call_privately(
         self, scope: JoinScope, call: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
-        """Compute the call of a model outside the scope of `grapevine.join`, without sending or logging anything."""
+        """Run the forward pass of a model outside the scope of `grapevine.join`, without sending or logging anything."""
         exchanges = self.parts[0]
         leaves = tree_leaves((args, options))
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
@@ -210,6 +229,11 @@ class Hooks:
         return result
 
     def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
+        """Find the call signature of a forward pass, and run its shardability check if one is due.
+
+        Returns:
+            The forward pass, ready to run, or None if the engine does not handle it.
+        """
         given = args, options
         arguments = None
         with suppress(Opaque):
@@ -245,6 +269,18 @@ class Hooks:
     def _new_kind(
         self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
     ) -> Kind | None:
+        """Register a new call signature.
+
+        Args:
+            owner: The module or the trainer that is called.
+            key: Distinguishes the signatures of this owner.
+            subclasses: Describes the tensor subclasses among the arguments.
+            is_training: Whether the call records an autograd graph.
+            model: The model, if the owner is a trainer.
+
+        Returns:
+            The signature, or None if the parameters are uninitialized or the owner has too many signatures.
+        """
         parameters = list((model or owner).parameters())
         is_uninitialized = any(is_lazy(each) or each.is_meta for each in parameters)
         if is_uninitialized or len(self._kinds.get(id(owner), ())) >= MAX_KINDS:
@@ -271,7 +307,7 @@ class Hooks:
         return kind
 
     def _begin(self, work: Work) -> None:
-        """Meet the other machines before the first training call."""
+        """Rendezvous with the other peers before the first training forward pass."""
         if work.is_training and not self.has_trained:
             self.has_trained = True
             self.on_first_step()
@@ -282,6 +318,7 @@ class Hooks:
                 work.exchanges.gain.sheet.enter("fast_forward")
 
     def _carry_out(self, work: Work) -> Any:
+        """Give a forward pass its position in the replicated log, run it, and return its result."""
         exchanges, pending, forward = self.parts
         self._begin(work)
         self._watch_compiler()
@@ -298,7 +335,7 @@ class Hooks:
     # Backward passes and optimizer steps
 
     def _begin_step_without_optimizer(self) -> None:
-        """Count a training call as a step, unless the script uses `backward` and has not called it since the last one."""
+        """Count a training forward pass as a step, unless the script uses `backward` and did not call it since the last step."""
         if self._has_pass is not False:
             gain = self.parts[0].gain
             gain.steps += 1
@@ -313,6 +350,11 @@ class Hooks:
             exchanges.gain.steps = 1 if self._stepped else 0
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
+        """Finish the all-reduce before the optimizer changes the weights. During a fast-forward, arrange to skip the update.
+
+        Returns:
+            Replacement arguments for `Optimizer.step`, or None to keep them.
+        """
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, pending, forward = self._parts
             # Recomputing a shard needs the weights of its forward pass. If the script changes them early, all-reduce after each `backward`.
@@ -332,6 +374,7 @@ class Hooks:
         return None
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+        """Count and time an optimizer step, and give recovery a chance to save or load the training state."""
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, _, forward = self._parts
             self._updates.after_step()
@@ -350,19 +393,25 @@ class Hooks:
                 forward.after_step(optimizer)
 
     def _allocate_gradients(self) -> None:
+        """Replace the placeholder gradients of a fast-forward with real tensors."""
         if self._placeholders.is_used:
             self._placeholders.allocate(
                 each for module in self.parts[2].modules.alive() for each in module.parameters()
             )
 
     def _end_fast_forward(self) -> None:
+        """Drop the placeholders and caches of a fast-forward, before the training state is loaded."""
         self._allocate_gradients()
         self._placeholders.clear()
         for kind in self.parts[0].gain.kinds:
             kind.inventory = None
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
-        """Several optimizers make one step together, until one of them repeats. A later new optimizer begins another training."""
+        """Return whether this optimizer step counts as a new training step.
+
+        Several optimizers share one training step until one of them steps again. An optimizer that first appears later starts a new
+        training phase.
+        """
         exchanges, _, forward = self.parts
         steps = exchanges.gain.steps
         if optimizer in self._stepped:
@@ -372,7 +421,7 @@ class Hooks:
 
     @contextmanager
     def _timed_pass(self, loss: Any) -> Iterator[None]:
-        """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
+        """Time a backward pass, and attribute it to the step's most expensive replicated forward pass. Sharded passes time themselves."""
         exchanges, _, forward = self.parts
         gain = exchanges.gain
         self.has_partial_loss = self._num_passes > 0
@@ -403,6 +452,8 @@ class Hooks:
         gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
 
     def _seeing_loss(self, backward: Method) -> Method:
+        """Return the replacement for `torch.autograd.backward`, which logs the loss and times the pass."""
+
         def hooked_backward(tensors: Any, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
                 return backward(tensors, *args, **options)
@@ -422,11 +473,12 @@ class Hooks:
         return hooked_backward
 
     def _sample_weights(self) -> bytes:
+        """Return a few elements of the weights, as a cheap way to detect changes."""
         parameters = [each for module in self.parts[2].modules.alive() for each in module.parameters()]
         return array("d", fingerprint((), parameters, ()).weights).tobytes()
 
     def _log_loss(self, loss: Any) -> None:
-        """A loss can contain a penalty on the weights, which are old in a fast-forward."""
+        """Log a scalar loss. A fast-forwarding peer can't recompute it, because it may include a penalty on that peer's stale weights."""
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
             exchanges = self.parts[0]
             loss = plain_alias(loss)
@@ -435,14 +487,17 @@ class Hooks:
                 log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
 
     def _watch_compiler(self) -> None:
-        """This is repeated for each call, because the compiler is imported late and `torch.compiler.reset` removes its callbacks."""
+        """Register a callback with `torch.compile`, and keep it from tracing lazy outputs.
+
+        This runs for every forward pass, because the compiler is imported late and `torch.compiler.reset` removes its callbacks.
+        """
         compiler = loaded_compiler()
         if compiler is not None and self._before_compiling not in compiler.start_callbacks():
             compiler.on_start(self._before_compiling)
             compiler.untraced_classes().add(LazyResult)
 
     def _before_compiling(self, *_: object) -> None:
-        """Compiled code outside the calls, such as the step of an optimizer, can read `.grad` unnoticed."""
+        """All-reduce eagerly from now on, because compiled script code, such as an optimizer step, can read `.grad` unnoticed."""
         if self.is_active and self._parts is not None and self._parts[0].is_outside():
             _, pending, _ = self._parts
             pending.is_eager = True
@@ -450,7 +505,10 @@ class Hooks:
             self._allocate_gradients()
 
     def _logging(self, name: str, compute: Method) -> Method:
-        """A machine that fast-forwards has no gradients. But scripts record their norm, and skip the steps in which they overflow."""
+        """Wrap a function of the gradients so that its result is logged under `name`.
+
+        A fast-forwarding peer has no gradients, but scripts record the gradient norm and skip steps whose gradients overflow.
+        """
 
         def compute_and_log(*args: Any, **options: Any) -> Any:
             result = compute(*args, **options)
@@ -463,6 +521,8 @@ class Hooks:
         return compute_and_log
 
     def _seeing_scaler(self, scale: Method) -> Method:
+        """Return the replacement for `GradScaler.scale`, which tracks the scaler and logs the unscaled loss."""
+
         def hooked_scale(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
                 exchanges, pending, forward = self._parts
@@ -483,13 +543,17 @@ class Hooks:
         return None if self._loss is None else float(self._loss)
 
     def show_loss(self, loss: float) -> None:
+        """Report a loss that the script passed explicitly, instead of that of the last backward pass."""
         self._loss = torch.tensor(loss, device="cpu")
         self.has_partial_loss = False
 
     # Hugging Face's Trainer
 
     def _finding_trainer(self, make: Method) -> Method:
-        """A Trainer makes a loader before it trains, and has been imported by then."""
+        """Return the replacement for `DataLoader.__init__`, which patches `Trainer` if the script imported it.
+
+        A `Trainer` always creates a loader before it trains, so Grapevine does not need to import transformers itself.
+        """
 
         def hooked_init(loader: Any, *args: Any, **options: Any) -> None:
             trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
@@ -502,6 +566,8 @@ class Hooks:
         return hooked_init
 
     def _dealing(self, read: Method) -> Method:
+        """Return the replacement for `Trainer.get_batch_samples`, which prepares to distribute the step's micro-batches."""
+
         def get_batch_samples(trainer: Any, *args: Any, **options: Any) -> Any:
             samples = read(trainer, *args, **options)
             if self._is_outside() and is_worth_dealing(trainer) and samples[0] and "training_step" not in vars(trainer):
@@ -511,7 +577,7 @@ class Hooks:
         return get_batch_samples
 
     def _collecting(self, trainer: Any, count: int) -> Method:
-        """Return a `training_step` for one step. It returns the loss of all micro-batches with the last one."""
+        """Return a `training_step` that collects `count` micro-batches. Its last call runs them all and returns their total loss."""
         step = trainer.training_step
         batches: list[tuple[Any, ...]] = []
 
@@ -538,6 +604,7 @@ class Hooks:
 
 
 def _can_be_shared(module: nn.Module) -> bool:
+    """Return whether the module has parameters on a supported device, and torch is not tracing or transforming it."""
     first = next(module.parameters(), None)
     return (
         isinstance(first, nn.Parameter) and (first.is_cpu or is_supported(first.device.type)) and not is_transformed()
@@ -545,7 +612,7 @@ def _can_be_shared(module: nn.Module) -> bool:
 
 
 def _pattern(arguments: Tree) -> tuple[object, ...]:
-    """Return what the calls of one kind have in common: containers, options, and which dimensions of the tensors can be their rows."""
+    """Return the arguments' part of a call signature: their structure, flags, dtypes and possible batch dimensions."""
     sizes = next(
         (leaf.shape[:2] for leaf in arguments.leaves if isinstance(leaf, Tensor) and leaf.dim() and not leaf.is_nested),
         (),
@@ -561,7 +628,7 @@ def _pattern(arguments: Tree) -> tuple[object, ...]:
 
 
 def _subclasses(arguments: Tree | None) -> tuple[object, ...]:
-    """Return the classes and attribute names of the arguments that are not plain tensors, with their places."""
+    """Return the leaf index, class and per-sample attributes of each tensor argument that is not a plain tensor."""
     if arguments is None:
         return ()
     return tuple((place, each.signature(arguments.leaves[place])) for place, each in arguments.metadata.items())

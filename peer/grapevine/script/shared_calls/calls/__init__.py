@@ -1,1 +1,1 @@
-"""Carries out a call of the model. work.py decides whether to take it from the log, to divide it, or to compute it whole."""
+"""Runs a forward pass. Start with work.py, which decides whether to shard it, replicate it, or read its outputs from the log."""

@@ -1,11 +1,12 @@
-"""A divided call of a module, as one node in the script's autograd graph.
+"""Represents a sharded forward pass in the script's autograd graph, and runs its backward pass.
 
-The forward pass computes this machine's shards, each with a graph of its own. The backward pass gets the gradients of the whole results,
-which are the same on all machines, and goes back through these graphs. Any other shard can be computed again at any time, because the
-call keeps its whole arguments and its random seed.
+Each of this peer's shards has a private autograd graph. The backward pass receives the gradients of the full-batch outputs, which
+are equal on all peers, and backpropagates their slices through the private graphs. The full arguments and the random seed are kept,
+so this peer can recompute any other shard if its owner fails or is late.
 
-If one result depends on another one, the script's graph has an edge between the two. It carries nothing, unless the script looks at the
-gradient of the earlier result. Then each machine computes all shards."""
+If one output depends on another, as a loss depends on logits, the script's graph has an edge between them. That edge carries no
+gradient unless the script inspects the gradient of the earlier output. In that case every peer computes all shards.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +37,14 @@ from grapevine.system.torch_internals import (
 
 
 class Output(NamedTuple):
-    """A result of a divided call, or a function of one. select: returns it for a shard. dim: that of its rows; negative: the shards are
-    added up with `weights`, or with 1 if they are not in there. fill: the value of its elements in a fast-forward."""
+    """Describes how to assemble an output of a sharded forward pass, or a tensor derived from one.
+
+    Attributes:
+        select: Returns a shard's contribution.
+        dim: The batch dimension, along which the contributions are concatenated. If it is negative, they are summed.
+        weights: The weight of each shard in that sum, by sample range. The default is 1.
+        fill: The placeholder value of its elements during a fast-forward.
+    """
 
     select: Callable[[Shard], Tensor]
     dim: int
@@ -49,7 +56,14 @@ _Seeds = Sequence[tuple[Output, Tensor]]
 
 
 class _Pass:
-    """One backward pass of the script. seeds: the gradients of results so far. shards, aliases: of `_whole`, if it was needed."""
+    """The state of one backward pass of the script.
+
+    Attributes:
+        number: Autograd's id of the pass.
+        seeds: The outputs that received a gradient so far, each with that gradient.
+        shards: All shards, if this peer had to recompute them.
+        aliases: The views of the differentiable arguments and trainable parameters from which it recomputed them.
+    """
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -59,8 +73,17 @@ class _Pass:
 
 
 class DividedCall:
-    """sources: the machine that has computed each shard, by its rows; none if each machine needs all shards.
-    pieces: the rows of all shards. large_results: each `LazyResult` of this call."""
+    """A completed sharded forward pass, which can gather its outputs and run its backward pass.
+
+    Attributes:
+        exchanges: The interface to the other peers.
+        kind: The call signature.
+        shards: Computes any shard on this peer.
+        sources: The peer that computed each shard, by sample range. Empty if every peer computes all shards.
+        pieces: The sample ranges of all shards.
+        large_results: Weak references to the outputs that are a `LazyResult`.
+        was_exact: Whether this peer had current weights during the forward pass, rather than fast-forwarding.
+    """
 
     def __init__(
         self,
@@ -85,18 +108,26 @@ class DividedCall:
             self._rows[machine] = self._rows.get(machine, 0) + len(rows)
 
     def _shards_of(self, machines: Sequence[int]) -> list[range]:
+        """Return the sample ranges that these peers computed."""
         return [rows for rows, machine in self.sources.items() if machine in machines]
 
     def timed(self) -> AbstractContextManager[None]:
-        """Count a `with` block for the lap of this call."""
+        """Return a context whose duration counts towards this forward pass."""
         return self.exchanges.gain.sheet.also_in(self.kind.costs.laps.accounts)
 
     def collect(
         self, like: Sequence[Tensor], dims: Sequence[int], values: Callable[[range], Sequence[Tensor | None]]
     ) -> list[Tensor] | None:
-        """Return whole tensors from those of the shards. Return None if they are unknown, because this machine fast-forwards.
+        """Assemble full-batch tensors from the shards of all peers, by all-reducing a zero-padded vector.
 
-        like: their shapes, types and devices. dims: as in `Output`. values: returns the tensors of a shard."""
+        Args:
+            like: Tensors with the shapes, dtypes and devices of the results.
+            dims: The batch dimension of each tensor. If it is negative, the shards are summed.
+            values: Returns the tensors of the shard with the given sample range.
+
+        Returns:
+            The tensors, or None if they are unavailable because this peer is fast-forwarding.
+        """
         sizes = [each.numel() for each in like]
 
         def write(shards: Sequence[range], vector: Tensor) -> None:
@@ -147,13 +178,16 @@ class DividedCall:
 
     @property
     def present(self) -> _Pass:
-        """`autograd.grad` can end a pass before it reaches the call."""
+        """The state of the running backward pass.
+
+        It is reset for each pass, because `autograd.grad` can stop before it reaches this call.
+        """
         if self._pass.number != backward_pass_id():
             self._pass = _Pass(backward_pass_id())
         return self._pass
 
     def inner_gradient(self, inputs: Sequence[Tensor], output: Output, value: Tensor) -> Tensor | None:
-        """Return the gradient that a result gets from the later results, if the script can see it."""
+        """Return the gradient that an output receives from the outputs computed from it, or None if the script can't observe it."""
         present = self.present
         if not present.seeds or (_is_ordinary() and not (value.retains_grad or has_hooks((), [value]))):
             return None
@@ -174,8 +208,17 @@ class DividedCall:
         return gradient
 
     def backward(self, inputs: Sequence[Tensor]) -> list[Tensor | None]:
-        """Return the gradients of the differentiable arguments, and then those of the trained parameters. In an ordinary backward pass,
-        the latter are None, and reach `.grad` with the next all-reduce."""
+        """Backpropagate the output gradients through this peer's shards.
+
+        If the script needs complete gradients immediately (`autograd.grad`, `create_graph`, hooks), this peer recomputes all shards.
+
+        Args:
+            inputs: The differentiable arguments of the forward pass.
+
+        Returns:
+            The gradients of `inputs`, followed by those of the trainable parameters. The latter are usually None, and reach `.grad`
+            with the next all-reduce.
+        """
         present = self.present
         self._pass = _Pass(-1)
         seeds = present.seeds
@@ -226,7 +269,7 @@ class DividedCall:
         return [*(gradients or map(_expanded_zeros, inputs)), *[None] * len(trained)]
 
     def _gradients_for(self, shard: Shard, seeds: _Seeds) -> tuple[list[Tensor], list[Tensor | None]]:
-        """Return (the results of a shard, their gradients)."""
+        """Return a shard's outputs, and its share of their full-batch gradients."""
         gradients: list[Tensor | None] = []
         for output, seed in seeds:
             weight = output.weights.get(shard.rows, 1.0)
@@ -238,14 +281,14 @@ class DividedCall:
             return [output.select(shard) for output, _ in seeds], gradients
 
     def _back(self, rows: range, seeds: _Seeds, gradients: Gradients) -> list[Tensor | None]:
-        """Add the gradients of the parameters for a shard, and return those of its arguments."""
+        """Backpropagate through one shard. Accumulate its parameter gradients in `gradients`, and return its input gradients."""
         shard = self.shards.take(rows)
         with captured(self.shards.trained, gradients):
             backward(*self._gradients_for(shard, seeds))
         return [each.grad for each in shard.inputs]
 
     def _whole(self, inputs: Sequence[Tensor], present: _Pass) -> list[Shard]:
-        """Compute all shards on this machine, so that the gradients are whole at once and can be differentiated again."""
+        """Recompute all shards on this peer, so that the gradients need no all-reduce and can be differentiated again."""
         if not present.shards:
             with torch.enable_grad():
                 # The gradients of these aliases contain only the paths through this call.
@@ -254,7 +297,7 @@ class DividedCall:
         return present.shards
 
     def _differentiate(self, present: _Pass, wanted: Sequence[Tensor], *, retains: bool) -> list[Tensor | None]:
-        """Return the gradients of tensors in the graphs of `_whole`."""
+        """Return the gradients of the `wanted` tensors in the graphs that `_whole` built."""
         results: list[Tensor] = []
         gradients: list[Tensor] = []
         creates = torch.is_grad_enabled()
@@ -271,7 +314,12 @@ class DividedCall:
     # The script's autograd graph
 
     def token(self, inputs: Sequence[Tensor]) -> list[Tensor]:
-        """Return a tensor that depends on the arguments and parameters, and on which all results depend; none without gradients."""
+        """Add this forward pass to the script's graph.
+
+        Returns:
+            A list with one token: a dummy scalar that depends on the arguments and parameters, and on which all outputs depend. The
+            list is empty if gradients are disabled.
+        """
         if not self.shards.records:
             return []
         parameters = self.shards.trained
@@ -281,13 +329,19 @@ class DividedCall:
         return [_Call.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
 
     def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
-        """Return a whole result as a tensor of the script's graph. tokens: that of the call, and those of earlier results."""
+        """Return a full-batch output as a tensor in the script's graph.
+
+        Args:
+            tokens: The token of the forward pass, and those of the outputs from which this one was computed.
+            output: How the shards contribute to it.
+            value: Its values.
+        """
         if not tokens or not torch.is_grad_enabled() or not value.is_floating_point():
             return value
         return _Result.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
 
     def token_of(self, token: Sequence[Tensor], output: Output, value: Tensor) -> list[Tensor]:
-        """Return a tensor on which the results depend that are computed from this one. token: that of the call."""
+        """Return a token that links an output to the outputs computed from it, or an empty list if it needs no gradient."""
         if not (token and value.requires_grad):
             return []
         with torch.enable_grad():
@@ -299,12 +353,12 @@ def _expanded_zeros(like: Tensor) -> Tensor:
 
 
 def _is_ordinary() -> bool:
-    """Return whether the present backward pass only accumulates the gradients of all leaves."""
+    """Return whether the current backward pass is a plain `backward()`, without `inputs` or `create_graph`."""
     return backward_reaches_all_leaves() and not torch.is_grad_enabled()
 
 
 def _call_of(context: Any) -> DividedCall:
-    """Return the call of a node. Like torch, release its memory unless the graph is retained."""
+    """Return the forward pass of an autograd node. Like torch, release it unless the graph is retained."""
     call: DividedCall | None = context.call
     if call is None:
         raise RuntimeError(
@@ -316,6 +370,8 @@ def _call_of(context: Any) -> DividedCall:
 
 
 class _Call(torch.autograd.Function):
+    """The autograd node of the forward pass itself. It runs after all outputs received their gradients."""
+
     @staticmethod
     def forward(context: Any, call: DividedCall, num_inputs: int, *tensors: Tensor | nn.Parameter) -> Tensor:
         context.call = call
@@ -339,6 +395,8 @@ class _Call(torch.autograd.Function):
 
 
 class _Result(torch.autograd.Function):
+    """The autograd node of one output. It stores the incoming gradient for `_Call`."""
+
     @staticmethod
     def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
         context.call = call
@@ -358,7 +416,7 @@ class _Result(torch.autograd.Function):
 
 
 class _Inner(torch.autograd.Function):
-    """Its backward pass runs after those of all results that depend on this one."""
+    """The autograd node between an output and the outputs computed from it. Its backward pass runs after all of theirs."""
 
     @staticmethod
     def forward(context: Any, call: DividedCall, node: Any, output: Output, value: Tensor) -> Tensor:

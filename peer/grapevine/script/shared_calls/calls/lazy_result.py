@@ -1,6 +1,7 @@
-"""Large results of a divided call, which travel only if the script needs them whole.
+"""Large outputs of a sharded forward pass, which are all-gathered only if the script needs their full values.
 
-Views, casts, reductions inside a row and `cross_entropy` work on the shards. So the logits of a language model usually never travel."""
+Views, casts, per-sample reductions and `cross_entropy` run on the shards, so the logits of a language model are usually never sent.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +95,13 @@ class _Alias(torch.autograd.Function):
 
 
 class LazyResult(Tensor):
-    """A tensor whose rows are on several machines. tokens: those on which functions of it depend in the script's graph."""
+    """A tensor whose samples are spread over several peers until an operation needs all of them.
+
+    Attributes:
+        call: The forward pass that produced it.
+        output: How to get its values from a shard.
+        tokens: Dummy scalars that connect tensors derived from it to the script's autograd graph.
+    """
 
     call: DividedCall
     output: Output
@@ -114,7 +121,16 @@ class LazyResult(Tensor):
         device: torch.device,
         parent: LazyResult | None = None,
     ) -> LazyResult:
-        """like: a tensor with the shape and the type of the whole result."""
+        """Create a lazy output without allocating its memory.
+
+        Args:
+            call: The forward pass that produced it.
+            tokens: The dummy scalars on which it depends in the autograd graph.
+            output: How to get its values from a shard.
+            like: A tensor with its full-batch shape and its dtype.
+            device: Its device.
+            parent: The lazy output from which it is derived, if any.
+        """
         empty = make_wrapper_subclass(LazyResult, like.shape, dtype=like.dtype, device=device)
         with as_plain_tensors():
             plain = torch.empty_strided(like.shape, [0] * like.dim(), dtype=like.dtype, device=device)
@@ -130,12 +146,14 @@ class LazyResult(Tensor):
         return later  # type: ignore[no-any-return]
 
     def whole_values(self) -> Tensor:
-        """Return the whole values, outside of any graph."""
+        """Gather the values if necessary, and return them without an autograd graph."""
         if self._gathered is None:
             self._gathered = self._gather(self.output, self)
         return self._gathered
 
     def _gather(self, output: Output, like: Tensor, device: torch.device | None = None) -> Tensor:
+        """All-gather this output or a tensor derived from it. Return placeholder values if a fast-forward can't provide the real ones."""
+
         def values_of(rows: range) -> list[Tensor | None]:
             if not self.call.was_exact:
                 self.call.was_exact = True  # warn only once
@@ -154,7 +172,7 @@ class LazyResult(Tensor):
         return empty.new_full(empty.shape, output.fill) if output.fill else _zeros_like(empty)
 
     def whole(self) -> Tensor:
-        """Return an ordinary tensor that stands for this one from now on."""
+        """Gather the values, and return an ordinary tensor that replaces this one from now on."""
         if self._whole is None:
             with torch.inference_mode(self._plain.is_inference()), torch.set_grad_enabled(self.requires_grad):
                 if self._origin is not None and self._origin[0].is_gathered:
@@ -170,7 +188,7 @@ class LazyResult(Tensor):
         return self._whole is not None or (self._origin is not None and self._origin[0].is_gathered)
 
     def _before_change(self) -> None:
-        """A change of a view must reach the tensor whose view it is."""
+        """Gather the base of a view before an in-place operation, so that the change reaches the base too."""
         if self._origin is not None and self._whole is None:
             self._origin[0]._before_change()
             self._origin[0].whole()
@@ -181,7 +199,16 @@ class LazyResult(Tensor):
         on_shard: Callable[[Tensor], Tensor] | None = None,
         fill: float = 0.0,
     ) -> Tensor | None:
-        """Return the result of a function that treats each row by itself. None: it does not keep the rows. fill: as in `Output`."""
+        """Apply a per-sample function to each shard.
+
+        Args:
+            function: The function, as it applies to the full batch.
+            on_shard: Its variant for one shard, if that differs.
+            fill: The placeholder value of the result's elements during a fast-forward.
+
+        Returns:
+            The result, which is lazy if it is large or a view. None if the function does not preserve the batch dimension.
+        """
         size = self.call.shards.size
         source = torch.empty(self.shape, dtype=self.dtype, device="meta", requires_grad=self.requires_grad)
         like = function(source)
@@ -209,6 +236,7 @@ class LazyResult(Tensor):
         return later
 
     def _cross_entropy(self, target: Tensor, options: dict[str, Any]) -> Tensor:
+        """Compute `F.cross_entropy` on each shard, and gather only the losses."""
         shards = self.call.shards
         precision = Precision(self.device)
         select = self.output.select
@@ -233,7 +261,7 @@ class LazyResult(Tensor):
         return loss / (target != options["ignore_index"]).sum() if is_mean else loss
 
     def _on_shards(self, function: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Tensor | None:
-        """Return the result of a function whose first argument is this tensor, if the shards can compute it."""
+        """Return `function(self, *args, **options)` if the shards can compute it separately, and otherwise None."""
         rest = tree_leaves((args, options))
         if function is F.cross_entropy:
             has_defaults = options["weight"] is options["size_average"] is options["reduce"] is None
@@ -269,6 +297,7 @@ class LazyResult(Tensor):
     @classmethod
     @untraced
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        """Run a function on the shards if possible. Otherwise gather its lazy arguments first."""
         options = options or {}
         first = args[0] if args else None
         if function in FACTS:

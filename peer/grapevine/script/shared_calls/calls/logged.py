@@ -1,4 +1,7 @@
-"""The logged results of what every machine computes itself: a call that does more than to compute results, a loss, or a gradient norm."""
+"""Logs values that every peer computes itself: losses, gradient norms, and the outputs of forward passes with side effects.
+
+A peer that fast-forwards to catch up has stale weights, so it needs the logged values to follow the same path through the script.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from grapevine.system.torch_internals import tree_leaves
 
 
 def _tensors(result: Any) -> list[Tensor]:
+    """Return the tensors of a result that can be logged."""
     return [
         plain_alias(leaf)
         for leaf in tree_leaves(result)
@@ -26,7 +30,7 @@ def _tensors(result: Any) -> list[Tensor]:
 
 
 def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
-    """Log a result and return it. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    """Log a result and return it. A fast-forwarding peer instead overwrites the result with the logged values."""
     if exchanges.is_exact:
         exchanges.record(Entry(position, name, data=join([_pack(result, is_training=is_training)])))
     else:
@@ -37,13 +41,14 @@ def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_
 
 
 def _pack(result: Any, *, is_training: bool) -> bytes:
+    """Serialize a result, without the values of large tensors."""
     tensors = _tensors(result)
     chosen = travelling([each.nbytes for each in tensors], (), is_training=is_training)
     return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
 
 
 def _replace(result: Any, data: bytes) -> bool:
-    """Write the logged values into the tensors of a result, as far as they fit. Return whether the log had all values."""
+    """Copy the logged values into the result's tensors where the shapes match. Return whether the log had all values."""
     has_all = True
     with suppress(ValueError, IndexError):
         for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):

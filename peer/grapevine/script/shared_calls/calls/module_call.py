@@ -1,4 +1,4 @@
-"""One call of a module, as `Work`."""
+"""One forward pass of an `nn.Module`: when to check it, how to compute a shard, and how to merge the outputs of all shards."""
 
 from __future__ import annotations
 
@@ -70,8 +70,22 @@ def _call(module: nn.Module, arguments: Any) -> Any:
 
 
 class ModuleCall(Work):
-    """given: (args, kwargs). arguments: their tree; None if they contain other objects than tensors and plain values.
-    is_far_behind: as in `FastForward`."""
+    """A forward pass of a module, which can be sharded along the batch dimension.
+
+    Args:
+        exchanges: The interface to the other peers.
+        pending: The gradients that await the next all-reduce.
+        unread: Tracks large outputs that are not gathered yet.
+        replays: The random seeds of recent forward passes.
+        kind: The call signature.
+        module: The module that the script calls.
+        given: The script's `(args, kwargs)`.
+        arguments: The flattened arguments, or None if they contain anything but tensors and plain values.
+        is_training: Whether the pass records an autograd graph.
+
+    Attributes:
+        is_far_behind: Whether this peer is fast-forwarding and will not load the current weights soon.
+    """
 
     def __init__(
         self,
@@ -102,6 +116,7 @@ class ModuleCall(Work):
         self._find_rows()
 
     def _find_rows(self) -> None:
+        """Read the batch size from the arguments, if their batch dimension is known."""
         if self._arguments is not None and self.kind.recipe is not None and self.kind.recipe.cuts:
             place, dim = next(iter(self.kind.recipe.cuts.items()))
             self.rows = self._arguments.leaves[place].shape[dim]
@@ -122,7 +137,7 @@ class ModuleCall(Work):
 
     @property
     def is_trial_due(self) -> bool:
-        """A fast-forward only needs to know whether it may skip the call."""
+        """Whether a scheduled shardability check is due. A peer that is far behind only needs to know that it may skip the pass."""
         kind = self.kind
         if self.is_far_behind and kind.recipe is not None and kind.recipe.form is not None:
             return False
@@ -142,12 +157,12 @@ class ModuleCall(Work):
 
     @property
     def _repeats_shards(self) -> bool:
-        """Whether the script wants the random numbers of a checked call again. Only a checked call can repeat them, so it can't wait."""
+        """Whether the script restored the generator to repeat a checked pass. Only a checked pass can do that, so the check can't wait."""
         drawn = None if self.kind.draws is False else self._replays.find(self._state)
         return drawn is not None and drawn.chance is not None
 
     def _recheck(self, first_rows: Sequence[int] = ()) -> bool:
-        """Run a check that must precede the next shard, and return whether the call has passed it."""
+        """Run a check that must precede the next shard, and return whether it passed."""
         if self._must_wait:
             return False
         self._run_trial(first_rows)
@@ -155,10 +170,16 @@ class ModuleCall(Work):
 
     @property
     def _must_wait(self) -> bool:
-        """Whether the budget is overdrawn. This peer then vetoes a call that needs another check, so all peers replicate it."""
+        """Whether the time budget for checks is overdrawn. This peer then vetoes a pass that needs one, so all peers replicate it."""
         return self.exchanges.is_exact and not (self.exchanges.budget.allows(time.monotonic()) or self._repeats_shards)
 
     def _run_trial(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
+        """Run a shardability check, and store its outcome in the call signature.
+
+        Args:
+            first_rows: Samples that the gradient comparison must include.
+            is_free: Whether the check is exempt from the time budget.
+        """
         assert self._arguments is not None
         kind = self.kind
         before = self.kind.recipe
@@ -191,6 +212,7 @@ class ModuleCall(Work):
         self._find_rows()
 
     def _numbers(self, watch: Watch) -> dict[Hashable, object]:
+        """Return the scalars that the model could branch on: its attributes, outer variables and scalar arguments."""
         assert self._arguments is not None
         numbers = watch.numbers(self._recipe.counters)
         # Hugging Face's Trainer passes the number of tokens, which differs between batches and only scales the loss.
@@ -203,6 +225,7 @@ class ModuleCall(Work):
         return numbers
 
     def _needs_trial(self, watch: Watch) -> bool:
+        """Return whether the check must be repeated, because a flag changed, the batch grew, or a periodic check is due."""
         assert self._arguments is not None
         doubts = self.kind.doubts
         costs = self.kind.costs
@@ -215,7 +238,11 @@ class ModuleCall(Work):
         return is_due and self.exchanges.budget.allows(time.monotonic(), doubts.trial_seconds)
 
     def _check_graph(self, shard: Shard) -> None:
-        """Run a trial if the shard has taken another branch. Raises Contradicted."""
+        """Repeat the check if the size of the shard's autograd graph suggests that the model took another branch.
+
+        Raises:
+            Contradicted: If the shard is unusable, and the forward pass must be replicated.
+        """
         before = self._recipe
         shards = self._shards
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
@@ -235,6 +262,7 @@ class ModuleCall(Work):
 
     @cached_property
     def _inventory(self) -> Inventory:
+        """The module's submodules and parameters. A peer that is far behind reuses them between forward passes."""
         if not self.is_far_behind:
             return Inventory(self._module)
         if self.kind.inventory is None or not self.kind.inventory.is_current():
@@ -259,22 +287,24 @@ class ModuleCall(Work):
 
     @cached_property
     def _state(self) -> int:
-        """Of the random generator before the call."""
+        """A hash of the random generator's state before the forward pass."""
         return state_of(self._device)
 
     @cached_property
     def _repeated(self) -> Drawn | None:
-        """The earlier call whose random numbers the script wants again."""
+        """The earlier forward pass that started from the same generator state, and whose random numbers must be repeated."""
         return None if self.kind.draws is False else self._replays.find(self._state)
 
     @property
     def _chance(self) -> Chance:
+        """The random seeds of this forward pass, which are equal on all peers."""
         if self._repeated is not None and self._repeated.chance is not None:
             return self._repeated.chance
         seed = seed_from_generator() if self.kind.draws else number_of(torch.initial_seed(), self.position)
         return Chance(seed, self.exchanges.gain.steps if self._recipe.normalizes else None)
 
     def _has_drawn(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
+        """Record the seeds and advance the script's generator, if this forward pass uses random numbers."""
         if self.kind.draws or self._repeated:
             if not self._repeated:
                 self._replays.add(self._state, Drawn(chance, pieces))
@@ -292,10 +322,11 @@ class ModuleCall(Work):
 
     @property
     def _is_estimated(self) -> bool:
-        """Whether the next call asks for its first check, whose duration is estimated from this one."""
+        """Whether to time this pass, because the next one requests the first check and needs an estimate of its duration."""
         return self.kind.is_unchecked and self.kind.costs.num_calls + 1 >= self.kind.due
 
     def _timed(self) -> Any:
+        """Run the forward pass unchanged, and record its duration."""
         synchronize(self._device)
         began = time.monotonic()
         result = _call(self._module, self._given)
@@ -304,7 +335,7 @@ class ModuleCall(Work):
         return result
 
     def _repeat(self, pieces: Sequence[range]) -> Any:
-        """Compute the shards of an earlier call on this machine, so that each row gets its random numbers again."""
+        """Compute all shards of an earlier forward pass on this peer, so that each sample gets the same random numbers again."""
         result = MISSING
         if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._recipe.obstacle and self.prepare():
             with suppress(Contradicted):
@@ -312,6 +343,7 @@ class ModuleCall(Work):
         return self._seeded() if result is MISSING else result
 
     def _seeded(self) -> Any:
+        """Compute the full batch with a private random seed, so that a peer that skips this pass keeps the same generator state."""
         chance = self._chance
         first = next_node_number()
         with own_random(self._device, number_of(chance.seed, 0)):
@@ -340,12 +372,14 @@ class ModuleCall(Work):
         )
 
     def _travelling(self, form: Form, sizes: Sequence[int]) -> list[bool]:
+        """Return for each output whether it is small enough to be sent immediately."""
         in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
         return travelling(sizes, in_objects, is_training=self.is_training)
 
     # Sharded forward passes
 
     def _make_shards(self) -> Shards | None:
+        """Return the object that computes shards, or None if the module has hooks or runs under `functional_call`."""
         assert self._arguments is not None
         if self._shards is None:
             shards = Shards(
@@ -378,6 +412,10 @@ class ModuleCall(Work):
         return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
 
     def _find_sample_weights(self, leaves: list[Any]) -> bool:
+        """Determine the weight of each sample in a mean, such as its share of the tokens, and return whether that succeeded.
+
+        If the candidate counting rules disagree on this batch, one more check tries to tell them apart.
+        """
         for is_last in (False, True):
             self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
             if float(disagreement.max()) <= AGREEMENT:
@@ -438,7 +476,16 @@ class ModuleCall(Work):
         return self._assemble(data, [*sources] or [range(self.rows)], sources)
 
     def _assemble(self, data: Sequence[bytes], all_rows: Sequence[range], sources: dict[range, int]) -> Any:
-        """Return the result of the call from the packed results of its shards, or MISSING."""
+        """Merge the serialized outputs of all shards into the value that the module would have returned.
+
+        Args:
+            data: The serialized outputs of each shard.
+            all_rows: The sample range of each shard.
+            sources: The peer that computed each shard. Empty if the pass was not distributed.
+
+        Returns:
+            The module's result, or `MISSING` if the outputs are invalid, incomplete or inconsistent.
+        """
         form = self._recipe.form
         is_exact = self.exchanges.is_exact
         is_divided = bool(sources) or len(all_rows) > 1
@@ -499,7 +546,7 @@ class ModuleCall(Work):
         return filled
 
     def _results(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
-        """Return the whole results as tensors of the script's graph."""
+        """Return the full-batch outputs as tensors in the script's graph. `columns[i][j]` is output i of shard j."""
         recipe = self._recipe
         results: dict[int, Tensor] = {}
         tokens: dict[int, list[Tensor]] = {}
@@ -534,6 +581,7 @@ def _result_of(number: int, shard: Shard) -> Tensor:
 
 
 def _shape(column: Sequence[Packed]) -> list[int]:
+    """Return the full-batch shape of an output, given its value in each shard."""
     shape = list(column[0].shape)
     dim = column[0].dim
     if dim >= 0:
@@ -542,7 +590,7 @@ def _shape(column: Sequence[Packed]) -> list[int]:
 
 
 def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
-    """Return whether one result of all shards can be joined."""
+    """Return whether the shards' versions of one output are consistent, so that they can be merged."""
     first = column[0]
     dim = column[0].dim
     layout = first.dtype, dim, first.travels, first.requires_grad, len(first.shape)
@@ -562,7 +610,7 @@ def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
 
 
 def _join(column: Sequence[Packed]) -> Tensor:
-    """Return one result of all shards as a whole one. It is zero if the log has forgotten its values."""
+    """Merge the shards' versions of one output. Return zeros if the log no longer has their values."""
     first = column[0]
     values = [each.value for each in column if each.value is not None]
     if len(values) < len(column):

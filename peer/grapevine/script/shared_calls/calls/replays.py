@@ -1,8 +1,10 @@
-"""Derives the random numbers of a call from the script's generator, and notices if the script restores an earlier state to repeat them.
+"""Seeds each forward pass from the script's random generator, and detects when the script restores the generator to repeat a pass.
 
-A shared call draws from a seed of its own, so that the script's later numbers don't depend on who has computed which rows. The seed is a
-hash of the generator's state, which must therefore change with each call. So the call writes its seed into 31 bits of that state that the
-Mersenne Twister never reads again. The script's own numbers stay the same on every device, and after a fast-forward."""
+A shardable forward pass uses a private seed, so that the script's later random numbers don't depend on which peer computed which
+samples. The seed is a hash of the generator's state, so that state must change with every pass. The pass therefore writes its seed
+into 31 bits of the state that the Mersenne Twister never reads again. The script's own random numbers stay the same on every
+device, and after a fast-forward.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +23,31 @@ MAX_CALLS: Final = 4096
 
 
 class Chance(NamedTuple):
-    """The random numbers of a call. seed: of the shards. shuffle: the seed of the order of the rows; None: they keep their order."""
+    """The random seeds of one forward pass.
+
+    Attributes:
+        seed: The base of each shard's seed.
+        shuffle: The seed of the permutation that assigns samples to shards, or None for contiguous shards.
+    """
 
     seed: int
     shuffle: int | None = None
 
 
 class Drawn(NamedTuple):
-    """How a call has drawn its numbers. chance: None if it has used the script's generator. pieces: the rows of its shards."""
+    """What is needed to repeat the random numbers of a forward pass.
+
+    Attributes:
+        chance: Its seeds, or None if it used the script's generator.
+        pieces: The sample ranges of its shards.
+    """
 
     chance: Chance | None = None
     pieces: Sequence[range] = ()
 
 
 def seed_from_generator() -> int:
+    """Return a hash of the CPU generator's state, without drawing from it."""
     return crc32(torch.get_rng_state().numpy().data)
 
 
@@ -44,7 +57,7 @@ def state_of(device: torch.device) -> int:
 
 
 def advance(device: torch.device, seed: int) -> None:
-    """Change the state of the generators after a call with this seed."""
+    """Change the state of the generators after a forward pass, so that the next pass gets a different seed."""
     state = torch.get_rng_state()
     word = state.numpy().data[FIRST_TWISTER_WORD]
     old = int.from_bytes(word, sys.byteorder)
@@ -57,7 +70,7 @@ def advance(device: torch.device, seed: int) -> None:
 
 
 class Replays:
-    """The calls with random numbers in this step and the one before, by the state of the generator before them."""
+    """The forward passes that used random numbers in the current and the previous step, keyed by the generator state before them."""
 
     def __init__(self) -> None:
         self._new: dict[int, Drawn] = {}
@@ -72,4 +85,5 @@ class Replays:
         self._new[state] = drawn
 
     def step(self) -> None:
+        """Start a new step, and forget the oldest one."""
         self._new, self._old = {}, self._new

@@ -1,4 +1,4 @@
-"""Computes rows of one call of a module, now or later, always with the same random numbers and without changing the module."""
+"""Computes any shard of a forward pass, immediately or later, with reproducible random numbers and without changing the module."""
 
 from __future__ import annotations
 
@@ -38,8 +38,17 @@ STALE: Final = (
 
 
 class Shard:
-    """inputs: its differentiable arguments. results: the tensors of its result. statistics: the running statistics after it.
-    derived: functions of the results that were needed. keeps_all: whether large ones stay there too. num_nodes: of its graph."""
+    """The outcome of a forward pass on some of the batch's samples.
+
+    Attributes:
+        rows: Its sample range.
+        inputs: Its differentiable arguments.
+        results: Its output tensors.
+        statistics: The running statistics of the normalization layers after this shard.
+        derived: A cache of tensors that were computed from the outputs, such as a loss.
+        keeps_all: Whether `derived` caches all such tensors, including large ones.
+        num_nodes: The size of its autograd graph.
+    """
 
     def __init__(self, rows: range, inputs: list[Tensor], results: list[Tensor], statistics: list[Tensor]) -> None:
         self.rows = rows
@@ -52,11 +61,19 @@ class Shard:
 
 
 class Shards:
-    """The shards of a call with `size` rows. kept: those that wait for their backward pass. trained: the parameters that get gradients.
-    records: whether there is a backward pass. old_weights: copies of parameters that have changed since the call.
-    has_snapshot: whether it copies the arguments and the state of the module. A call long before the end of a fast-forward does not.
+    """Computes the shards of one forward pass, and keeps what is needed to recompute them if a peer fails or is late.
 
-    With BatchNorm, the rows of a shard are a range in a random order of the batch. Otherwise an ordered batch would bias its statistics."""
+    With BatchNorm, a shard is a range in a random permutation of the batch, because a sorted batch would bias the shard's statistics.
+
+    Attributes:
+        size: The batch size.
+        records: Whether gradients are enabled.
+        trained: The parameters that get gradients.
+        kept: The shards that await their backward pass, by sample range.
+        old_weights: The previous values of parameters that changed since the forward pass.
+        chance: The random seeds.
+        has_snapshot: Whether the arguments and the module's state were copied. This is skipped until a fast-forward is nearly over.
+    """
 
     def __init__(
         self,
@@ -107,17 +124,18 @@ class Shards:
         return Watch(self.layers, self.statistics)
 
     def numbers_of(self, rows: range) -> Rows:
-        """Return the rows of the batch that a shard computes. They keep their order, which can be that of their lengths."""
+        """Return the batch indices of a shard's samples. They are ascending, because the batch may be sorted by sequence length."""
         if self.chance.shuffle is None or len(rows) == self.size:
             return rows
         order = torch.randperm(self.size, generator=torch.Generator().manual_seed(self.chance.shuffle), device="cpu")
         return order[rows.start : rows.stop].sort().values
 
     def part_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
+        """Return a shard's slice of a full-batch tensor."""
         return take_rows(whole, dim, self.numbers_of(rows), self.size)
 
     def in_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
-        """Return the concatenated results of these shards in the order of the batch."""
+        """Restore the batch order of concatenated shard outputs."""
         if self.chance.shuffle is None or len(pieces) < 2 or dim < 0:
             return joined
         numbers = torch.cat([torch.as_tensor(self.numbers_of(rows), device="cpu") for rows in pieces])
@@ -125,6 +143,7 @@ class Shards:
 
     @property
     def input_dims(self) -> list[int]:
+        """The batch dimension of each differentiable argument, or -1 if it has none."""
         return [self._recipe.cuts.get(place, -1) for place in self._places]
 
     @property
@@ -132,7 +151,11 @@ class Shards:
         return sum(each.nbytes for each in tensors_of(self._arguments))
 
     def first(self, rows: range) -> Shard:
-        """Compute a shard during the call, and keep it. Raises Contradicted."""
+        """Compute a shard during the script's forward pass, and keep it for the backward pass.
+
+        Raises:
+            Contradicted: If the shard raises an error, has side effects or returns unexpected outputs.
+        """
         try:
             shard = self._run(rows, None, self.watch)
         except (Contradicted, torch.OutOfMemoryError):
@@ -145,11 +168,19 @@ class Shards:
         return shard
 
     def take(self, rows: range) -> Shard:
-        """Return a shard for its backward pass."""
+        """Return a shard for its backward pass, recomputing it if it was not kept."""
         return self.kept.pop(rows, None) or self.compute(rows)
 
     def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
-        """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
+        """Compute a shard after the forward pass returned, with the module temporarily restored to its state at that time.
+
+        Args:
+            rows: The sample range.
+            aliases: Tensors to use in place of the differentiable arguments and the trainable parameters.
+
+        Raises:
+            ClusterError: If the weights changed and there is no copy of their previous values.
+        """
         versions = zip(self._watched, _versions(self._watched), self._versions, strict=True)
         if any(now != before and each not in self.old_weights for each, now, before in versions):
             raise ClusterError(STALE, ExitCode.INCOMPLETE)
@@ -170,6 +201,7 @@ class Shards:
             now.restore(only_modules=True)
 
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
+        """Run the module on one shard, and restore its running statistics. With `watch`, also verify its outputs and side effects."""
         before = [each.clone() for each in self.statistics]
         seed = number_of(self.chance.seed, rows.start)
         try:
@@ -212,6 +244,7 @@ class Shards:
         return shard
 
     def _call(self, arguments: Any, aliases: Sequence[Tensor] | None) -> Any:
+        """Call the module, with the aliases in place of its trainable parameters if there are any."""
         args, options = arguments
         if aliases is None:
             return call_module(self._module, *args, **options)
@@ -223,6 +256,7 @@ class Shards:
 
 
 def _versions(parameters: Sequence[Tensor]) -> list[int]:
+    """Return the version counters, which in-place operations increment."""
     return [0 if each.is_inference() else version_of(each) for each in parameters]
 
 

@@ -1,7 +1,9 @@
-"""Deals the micro-batches of a step of Hugging Face's Trainer to the machines, so that batches of one with accumulation gain.
+"""Distributes the micro-batches of a Hugging Face `Trainer` step among the peers.
 
-`training_step` only collects the micro-batches. With the last one, the whole step is one `Work`, whose rows are the micro-batches. All
-machines read all of them, so Trainer counts their tokens as it does alone."""
+With gradient accumulation, this gives a speedup even at batch size 1. The patched `training_step` only collects the micro-batches.
+After the last one, the step runs as one `Work` whose samples are the micro-batches. Every peer loads all of them, so `Trainer`
+counts their tokens as it does on a single machine.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +50,13 @@ def tensors_in(batch: Any) -> list[Tensor]:
 
 
 def is_worth_dealing(trainer: Any) -> bool:
+    """Return whether to distribute entire micro-batches, rather than shard each of them."""
     count = trainer.args.gradient_accumulation_steps
     return bool(count >= 2 and count >= min(trainer.args.per_device_train_batch_size, MANY))
 
 
 def _figures(values: Mapping[str, Any], keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield the numbers and lists of numbers in nested dicts, each with its keys. Other values are yielded as they are."""
+    """Yield the key path and the value of each leaf in nested dicts."""
     for key, value in values.items():
         if isinstance(value, dict):
             yield from _figures(value, (*keys, key))
@@ -62,6 +65,7 @@ def _figures(values: Mapping[str, Any], keys: tuple[str, ...] = ()) -> Iterator[
 
 
 def _is_figure(value: Any) -> bool:
+    """Return whether a value consists only of numbers, lists and dicts with string keys."""
     if isinstance(value, dict):
         return all(isinstance(key, str) for key in value) and all(map(_is_figure, value.values()))
     if isinstance(value, list):
@@ -70,7 +74,16 @@ def _is_figure(value: Any) -> bool:
 
 
 class TrainerStep(Work):
-    """step: the trainer's own `training_step`. batches: the arguments of its calls in this step."""
+    """The forward and backward passes of one `Trainer` step, sharded by micro-batch.
+
+    Args:
+        exchanges: The interface to the other peers.
+        pending: The gradients that await the next all-reduce.
+        kind: The call signature of this trainer's steps.
+        trainer: The `Trainer`.
+        step: Its original `training_step`.
+        batches: The arguments of `training_step` for each micro-batch.
+    """
 
     def __init__(
         self,
@@ -114,14 +127,16 @@ class TrainerStep(Work):
         return not self.is_pure and self.kind.costs.num_calls > FIRST_TRIALS
 
     def _watch(self) -> Watch:
+        """Take a snapshot of the model and the trainer, except for the trainer's metrics."""
         return Watch(list(self._model.modules()), objects=[self._trainer], ignored=self._names)
 
     def _run(self, number: int) -> Tensor:
+        """Run one micro-batch, and return its loss."""
         model, inputs, *rest = self._batches[number]
         return self._step(model, copy.copy(inputs), *rest)  # a trainer may take the labels out
 
     def plain(self) -> Tensor:
-        """The first steps are the trial: they show whether a step changes more than gradients and figures."""
+        """Run all micro-batches on this peer. If a shardability check is due, verify that they change only gradients and metrics."""
         if not self._is_trial:
             return sum(map(self._run, range(1, self.rows)), self._run(0))
         watch = self._watch()
@@ -142,7 +157,7 @@ class TrainerStep(Work):
         return all(_is_figure(getattr(self._trainer, name)) for name in self._names)
 
     def _compute(self, rows: range) -> tuple[Tensor, list[Change]]:
-        """Compute micro-batches. Return (the sum of their losses, what they have changed in the figures)."""
+        """Run these micro-batches. Return their total loss, and their changes to the trainer's metrics."""
         losses = []
         changes: list[Change] = []
         for number in rows:
@@ -164,7 +179,7 @@ class TrainerStep(Work):
 
     @contextmanager
     def _undone(self, gradients: Gradients) -> Iterator[None]:
-        """Compute inside a `with` block without changing `.grad` and the figures."""
+        """Redirect gradients from `.grad` to `gradients` inside a `with` block, and restore the trainer's metrics afterwards."""
         figures = {name: copy.deepcopy(getattr(self._trainer, name)) for name in self._names}
         try:
             with captured(self._trained, gradients), torch.enable_grad():
@@ -184,6 +199,7 @@ class TrainerStep(Work):
         return pack([packed], changes), packed.value is not None and not packed.value.isnan()
 
     def take(self, entry: Entry) -> Any:
+        """Apply the metric changes of all shards, queue the gradients for the all-reduce, and return the total loss or `MISSING`."""
         try:
             unpacked = [unpack(each) for each in split(entry.data)]
             losses = [results[0].value for results, _ in unpacked if results[0].value is not None]
@@ -217,6 +233,7 @@ class TrainerStep(Work):
 
 
 def _changes(before: Mapping[tuple[str, ...], Any], after: Mapping[tuple[str, ...], Any]) -> list[Change]:
+    """Return the operations that turn the metrics `before` into those `after`."""
     counters = {
         keys: value for keys, value in after.items() if not isinstance(value, list) and value != before.get(keys, 0)
     }
@@ -236,7 +253,7 @@ def _changes(before: Mapping[tuple[str, ...], Any], after: Mapping[tuple[str, ..
 
 
 def _apply(names: Sequence[str], attributes: dict[str, Any], changes: Sequence[Change]) -> None:
-    """Repeat the changes of some micro-batches. names: the attributes that they may change."""
+    """Apply metric changes to a trainer's attributes. Changes to attributes outside `names` are ignored."""
 
     def place(keys: Sequence[str]) -> dict[str, Any]:
         found = attributes

@@ -1,5 +1,7 @@
-"""Keeps a `LazyResult` right that the script reads after its step. If a machine is late then, others must compute its rows with
-the weights of the call."""
+"""Keeps a `LazyResult` correct if the script reads it after the optimizer step.
+
+If a peer is late at that point, the others must recompute its shard with the weights that the forward pass used.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from grapevine.script.shared_calls.calls.divided import DividedCall
 
 
 class UnreadCalls:
-    """The divided calls with large results that the script still holds. Usually the results of the next call replace them."""
+    """Tracks the sharded forward passes whose lazy outputs the script still holds. Usually it drops them at the next forward pass."""
 
     def __init__(self) -> None:
         self._new: list[weakref.ref[DividedCall]] = []
@@ -25,13 +27,14 @@ class UnreadCalls:
         self._new = [*(each for each in self._new if each() not in (None, call)), weakref.ref(call)]
 
     def before_training_call(self) -> None:
+        """Mark the tracked forward passes as old if the optimizer stepped since."""
         if self._has_stepped:
             self._old = self._old + self._new
             self._new = []
             self._has_stepped = False
 
     def before_step(self, changing: Iterable[Tensor]) -> None:
-        """Gather the results that have outlived a whole step, and copy the weights for the newer ones."""
+        """Gather the outputs that outlived a full step. For newer ones, copy the weights in `changing` before they are updated."""
         old = _alive(self._old)
         self._old = []
         self._has_stepped = True

@@ -1,4 +1,7 @@
-"""Decides for each call of a model, and for each step of a Trainer: take it from the log, divide it, or compute it whole."""
+"""Decides how each forward pass or `Trainer` step runs: sharded across peers, replicated on every peer, or read from the log.
+
+The replicated log holds the outputs of earlier passes, so a peer that is behind can catch up without computing them (a fast-forward).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,18 @@ NO_MEMORY: Final = (
 
 
 class Work(ABC):
-    """One call. name: as in `Entry`. rows, work: as in `Cost`."""
+    """A forward pass or a `Trainer` step that the engine may shard.
+
+    Attributes:
+        exchanges: The interface to the other peers.
+        kind: The call signature, which holds the outcome of the shardability check and the timings.
+        name: Identifies the signature and the input shapes in the log.
+        rows: The number of samples or micro-batches that can be distributed.
+        work: The number of input elements, as a measure of cost.
+        is_training: Whether it records an autograd graph.
+        position: Its position in the log.
+        num_computing: The number of samples that this peer last started to compute, for handling out-of-memory errors.
+    """
 
     def __init__(self, exchanges: Exchanges, kind: Kind, name: str, rows: int, work: int, *, is_training: bool) -> None:
         self.exchanges = exchanges
@@ -50,52 +64,60 @@ class Work(ABC):
 
     @property
     def num_samples(self) -> int:
-        """The size of the batch, also if the call has no rows to divide."""
+        """The batch size, even if the forward pass can't be sharded."""
         return self.rows
 
     @cached_property
     def mark(self) -> Fingerprint:
+        """The fingerprint of the weights, inputs and optimizer settings, which peers compare to detect divergence."""
         return self.exchanges.drift.widen(self._fingerprint())
 
     @abstractmethod
     def _fingerprint(self) -> Fingerprint: ...
 
     def wait_for_device(self) -> None:  # noqa: B027
-        """Wait until the device has done its work, so that the clock measures it."""
+        """Synchronize the device, so that timings include its queued kernels."""
 
     @property
     @abstractmethod
     def is_pure(self) -> bool:
-        """Whether the call does nothing but compute its results, so that a machine may leave it out."""
+        """Whether the forward pass has no side effects, so that a peer may skip it."""
 
     @property
     @abstractmethod
     def has_parts(self) -> bool:
-        """Whether the calls inside this one may be divided instead."""
+        """Whether the forward passes of its submodules may be sharded instead."""
 
     @abstractmethod
     def prepare(self) -> bool:
-        """Return whether this very call can be divided."""
+        """Prepare to compute shards, and return whether this particular batch can be sharded."""
 
     @abstractmethod
     def shard(self, rows: range) -> tuple[bytes, bool]:
-        """Compute some rows. Return (the packed results, whether they are free of NaN). Raises Contradicted."""
+        """Compute the shard with this sample range.
+
+        Returns:
+            The serialized outputs, and whether they are free of NaN.
+
+        Raises:
+            Contradicted: If the shard shows that the forward pass is not shardable after all.
+        """
 
     @abstractmethod
     def take(self, entry: Entry) -> Any:
-        """Return the result of the call from its entry, or MISSING."""
+        """Build the result from a log entry. Return `MISSING` if the entry is unusable."""
 
     @abstractmethod
     def whole(self) -> tuple[Any, bytes]:
-        """Compute a pure call. Return (its result, the packed result)."""
+        """Compute the full batch of a pass without side effects. Return the result, and its serialized form for the log."""
 
     @abstractmethod
     def plain(self) -> Any:
-        """Compute the call as the script would."""
+        """Run the forward pass as the script would without Grapevine."""
 
 
 def rows_of(division: Division) -> dict[int, range]:
-    """Return the rows of each shard."""
+    """Convert shard sizes to consecutive sample ranges."""
     found = {}
     start = 0
     for shard, count in division.items():
@@ -105,7 +127,7 @@ def rows_of(division: Division) -> dict[int, range]:
 
 
 def carry_out(work: Work, position: Position) -> Any:
-    """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
+    """Run a forward pass and return its result. If the device runs out of memory, use another peer's outputs and request smaller shards."""
     exchanges = work.exchanges
     work.position = position
     work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
@@ -133,6 +155,7 @@ def carry_out(work: Work, position: Position) -> Any:
 
 
 def _carry_out(work: Work, position: Position) -> Any:
+    """Shard a forward pass or read it from the log if possible. Otherwise replicate it, time it and log its outputs."""
     exchanges = work.exchanges
     kind = work.kind
     sheet = exchanges.gain.sheet
@@ -195,7 +218,7 @@ def _carry_out(work: Work, position: Position) -> Any:
 
 
 def _bypass(work: Work, position: Position) -> Any:
-    """Compute a call as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
+    """Run a forward pass as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
     exchanges = work.exchanges
     if work.is_training:
         exchanges.gain.whole_calls.setdefault(work.kind, 0.0)
@@ -207,7 +230,10 @@ def _bypass(work: Work, position: Position) -> Any:
 
 
 def _share(work: Work, team: dict[int, float]) -> Entry | None:
-    """Return the entry of a call that the plan shares. If one machine can't divide it, none does, and all adopt its obstacle."""
+    """Shard a forward pass as the leader planned, and return its log entry if there is one.
+
+    A peer that can't shard it sends a veto. Then all peers replicate it, and adopt that peer's reason.
+    """
     exchanges = work.exchanges
     kind = work.kind
     answer = _divide(work, team)
@@ -221,7 +247,15 @@ def _share(work: Work, team: dict[int, float]) -> Entry | None:
 
 
 def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
-    """Exchange the shards of a call, if it can be divided."""
+    """Compute this peer's shard and all-gather the outputs.
+
+    Args:
+        work: The forward pass.
+        team: Each peer's share of the batch.
+
+    Returns:
+        The log entry with all outputs, the leader's decision to replicate, or None if this peer can't shard the pass.
+    """
     exchanges = work.exchanges
     kind = work.kind
     if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
@@ -253,6 +287,7 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
 
 
 def _take(work: Work, entry: Entry) -> Any:
+    """Return the result from a log entry and update the statistics. Return `MISSING` if this peer must compute the pass itself."""
     exchanges = work.exchanges
     costs = work.kind.costs
     may_skip = exchanges.link.view.may_skip and entry.fingerprint is not None
@@ -283,7 +318,7 @@ def _take(work: Work, entry: Entry) -> Any:
 
 
 def _log(work: Work, position: Position, result: Any) -> Any:
-    """Log the result of a call that every machine must run. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    """Log the result of a pass that every peer must run. A fast-forwarding peer instead overwrites it with the logged values."""
     return log(work.exchanges, position, work.name, result, is_training=work.is_training)
 
 

@@ -1,1 +1,1 @@
-"""The arguments and results of a call: their structure, rows, bytes, fingerprints and autograd graph."""
+"""Utilities for the arguments and outputs of a forward pass: flattening, slicing, serialization, fingerprints and autograd graphs."""

@@ -1,4 +1,4 @@
-"""What a call depends on besides its arguments and weights: random numbers, autocast, and hooks."""
+"""The state that a forward pass depends on besides its arguments and weights: random generators, autocast and hooks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,11 @@ def own_random(device: torch.device, seed: int) -> Iterator[None]:
 
 
 class Precision:
-    """The present state of autocast on a device, and whether gradients are recorded."""
+    """A snapshot of a device's autocast state and of the grad mode.
+
+    Attributes:
+        records: Whether gradients were enabled.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.records = torch.is_grad_enabled()
@@ -53,10 +57,11 @@ class Precision:
 
     @property
     def casts(self) -> bool:
+        """Whether autocast was enabled."""
         return any(is_enabled for *_, is_enabled in self._autocast)
 
     def restored(self, *, autocast: bool = True) -> AbstractContextManager[object]:
-        """Return a context with this state. It does not fill the cache of autocast, which the script's own calls use."""
+        """Return a context that restores this state. It bypasses autocast's weight cache, which the script's own forward passes use."""
         stack = ExitStack()
         stack.enter_context(torch.set_grad_enabled(self.records))
         for kind, dtype, is_enabled in self._autocast:
@@ -66,7 +71,7 @@ class Precision:
 
 
 def is_transformed() -> bool:
-    """Return whether torch traces, captures or transforms the present code, or repeats it for activation checkpointing."""
+    """Return whether torch traces, captures or transforms the current code, or reruns it for activation checkpointing."""
     return bool(
         backward_pass_id() >= 0
         or transform_level() is not None
@@ -78,7 +83,7 @@ def is_transformed() -> bool:
 
 
 def has_hooks(layers: Sequence[nn.Module], parameters: Sequence[Tensor]) -> bool:
-    """Return whether code of the script would see the activations or the gradients of a shard."""
+    """Return whether a hook of the script would see a shard's activations or gradients instead of those of the full batch."""
     if any(GLOBAL_HOOKS):
         return True
     for before, after, before_backward, after_backward in map(hooks_of, layers):
@@ -92,6 +97,6 @@ def has_hooks(layers: Sequence[nn.Module], parameters: Sequence[Tensor]) -> bool
 
 
 def statistics_of(layers: Sequence[nn.Module]) -> list[Tensor]:
-    """Return the running statistics that the normalization layers update in a call."""
+    """Return the running statistics that the normalization layers update in a forward pass."""
     norms = (layer for layer in layers if isinstance(layer, NormBase) and layer.training)
     return [buffer for layer in norms for buffer in own_buffers(layer).values() if buffer is not None]

@@ -1,4 +1,4 @@
-"""Computes the fingerprints of weights and inputs (grapevine/protocols/shared_calls/fingerprints.py)."""
+"""Computes fingerprints of weights and inputs, which peers compare to detect divergence (protocols/shared_calls/fingerprints.py)."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ HALF_TOLERANCE: Final = 3e-2
 
 
 def number_of(*values: object) -> int:
-    """Return a number that identifies plain values, and is the same in all processes."""
+    """Return a hash of plain values that is the same in all processes."""
     return crc32(repr(values).encode())
 
 
 def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]) -> Fingerprint:
-    """It waits once for each device."""
+    """Return a short summary of the optimizer settings, weights and inputs. This synchronizes each device once."""
     with torch.no_grad(), as_plain_tensors():
         inputs = _some([each for each in inputs if _is_dense(each)])
         trained = _some([each for each in parameters if each.requires_grad] or list(parameters))
@@ -54,13 +54,13 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _some(tensors: list[Tensor]) -> list[Tensor]:
-    """Return at most MAX_TENSORS, evenly spread."""
+    """Return at most `MAX_TENSORS` of the tensors, evenly spaced."""
     count = min(len(tensors), MAX_TENSORS)
     return [tensors[number * (len(tensors) - 1) // max(count - 1, 1)] for number in range(count)]
 
 
 def _samples(parameter: Tensor) -> Tensor:
-    """Return elements along the longest dimension. They are the same in each memory format."""
+    """Return a few elements along the longest dimension. The choice does not depend on the memory format."""
     if not parameter.dim() or not parameter.numel():
         return parameter.reshape(-1)
     shape = parameter.shape
@@ -70,18 +70,19 @@ def _samples(parameter: Tensor) -> Tensor:
 
 
 def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return (sums over the elements, the last ones that fill no row, the norm). Against the norm, rounding errors of sums are small."""
+    """Return `NUM_SUMS` strided sums, the leftover elements, and the norm, which gives the scale for the sums' rounding errors."""
     flat = tensor.reshape(-1).float()
     rows, rest = flat.split_with_sizes([len(flat) - len(flat) % NUM_SUMS, len(flat) % NUM_SUMS])
     return rows.view(-1, NUM_SUMS).sum(0), rest, torch.linalg.vector_norm(flat)
 
 
 def _folded(sums: Sequence[float], rest: Sequence[float], norm: Any) -> tuple[float, ...]:
+    """Add the leftover elements to the sums, and append the norm."""
     return *map(add, sums, rest), *sums[len(rest) :], norm
 
 
 def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:
-    """Return the sum of each number in the parameter groups of an optimizer."""
+    """Return each numeric hyperparameter of an optimizer, summed over its parameter groups and ordered by name."""
     sums: dict[str, float] = {}
     for group in groups:
         for name, value in group.items():

@@ -1,4 +1,4 @@
-"""Reads and runs the autograd graph of one call."""
+"""Inspects and runs the autograd graph of one forward pass."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from grapevine.system.torch_internals import node_number
 
 
 def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:
+    """Backpropagate from those outputs that require a gradient and are given one."""
     with torch.enable_grad():  # inside another backward pass, an alias would have no graph
         pairs = [
             (plain_alias(result), each)
@@ -24,7 +25,7 @@ def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> N
 
 
 def _nodes(results: Iterable[Tensor], ends: Collection[Any]) -> list[Any]:
-    """Return the nodes behind these results, without those behind the ends."""
+    """Return the autograd nodes that are reachable from these outputs, stopping at `ends`."""
     nodes: list[Any] = list({each.grad_fn for each in results}.difference(ends) - {None})
     found = {*nodes, *ends, None}
     for node in nodes:
@@ -37,7 +38,14 @@ def _nodes(results: Iterable[Tensor], ends: Collection[Any]) -> list[Any]:
 def uses_foreign(
     results: Sequence[Tensor], own: Sequence[Tensor], first: int, is_new: Callable[[Tensor], bool]
 ) -> bool:
-    """Return whether gradients would flow to a tensor that is neither one of its own nor new. first: the number of its first node."""
+    """Return whether gradients would flow to a tensor from outside the forward pass, such as a stored hidden state.
+
+    Args:
+        results: The outputs of the forward pass.
+        own: Its arguments and trainable parameters.
+        first: The sequence number of its first autograd node.
+        is_new: Returns whether the forward pass created a tensor.
+    """
     known = set(map(id, own))
     for node in _nodes(results, {each.grad_fn for each in own}):
         if (variable := getattr(node, "variable", None)) is None:
@@ -49,15 +57,16 @@ def uses_foreign(
 
 
 def twins_of(results: Sequence[Tensor]) -> dict[int, int]:
-    """Return the number of the earlier result for each one that is the same tensor."""
+    """Map the index of each repeated output tensor to the index of its first occurrence."""
     firsts = {id(each): number for number, each in reversed([*enumerate(results)])}
     return {number: firsts[id(each)] for number, each in enumerate(results) if firsts[id(each)] != number}
 
 
 def dependencies(results: Sequence[Tensor]) -> dict[int, frozenset[int]]:
-    """Return the results on which each result depends directly, by their numbers. Of equal results, the first one counts.
+    """Map the index of each output to the indices of the outputs that it directly depends on, if there are any.
 
-    The keys have the order in which the call has computed them."""
+    The keys are in the order of computation. A repeated output has the index of its first occurrence.
+    """
     edges = {(each.grad_fn, each.output_nr): number for number, each in reversed([*enumerate(results)]) if each.grad_fn}
     if len(edges) < 2:
         return {}

@@ -1,4 +1,4 @@
-"""The submodules and parameters of a model. A fast-forward reuses them, because listing them takes longer than the rest of its call."""
+"""Lists the submodules and parameters of a model. A fast-forward caches the lists, because building them would dominate its time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,16 @@ _requires_grad = attrgetter("requires_grad")
 
 
 class Inventory:
-    """What a module contains at present. It does not keep the module itself alive."""
+    """The current contents of a module. It does not keep the module itself alive.
+
+    Attributes:
+        parameters: All parameters.
+        submodules: All modules inside it.
+        requires_grad: The flag of each parameter.
+        trained: The parameters that require gradients.
+        has_hooks: Whether the script registered hooks that prevent sharding.
+        is_functional: Whether plain tensors replace some parameters.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         layers = list(module.modules())
@@ -29,6 +38,8 @@ class Inventory:
 
 
 class ReusableInventory(Inventory):
+    """An inventory that can cheaply check whether it is still up to date."""
+
     def __init__(self, module: nn.Module) -> None:
         super().__init__(module)
         layers = [module, *self.submodules]

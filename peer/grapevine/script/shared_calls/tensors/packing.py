@@ -1,4 +1,4 @@
-"""Turns the results of a call into bytes and back. The bytes describe tensors only, so they can't make another machine run code."""
+"""Serializes the outputs of a forward pass. The format holds only tensors and JSON, so it can't make another peer run code."""
 
 from __future__ import annotations
 
@@ -29,8 +29,17 @@ CACHED_BYTES: Final = 1 << 12
 
 
 class Packed(NamedTuple):
-    """One result of a shard. dim: that of its rows; -1: the shards are added up, each times its weight; -2: it is the same for all shards.
-    travels: whether its value travels with the call. value: None if it does not, or if the log has forgotten it."""
+    """One output tensor of a shard, as it is sent and logged.
+
+    Attributes:
+        dtype: Its dtype.
+        shape: Its shape in this shard.
+        requires_grad: Whether it requires a gradient.
+        dim: Its batch dimension, `ADDED` if the shards are summed, or `SAME` if it is equal in all shards.
+        weight: The shard's weight in that sum.
+        travels: Whether its values are sent with the forward pass, rather than gathered on demand.
+        value: Its values, or None if they are not sent or the log dropped them.
+    """
 
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -46,6 +55,7 @@ SAME: Final = -2
 
 
 def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 1.0) -> Packed:
+    """Return a tensor as a `Packed`, which includes its values only if `travels` is set."""
     return Packed(
         tensor.dtype,
         tuple(tensor.shape),
@@ -58,7 +68,13 @@ def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 
 
 
 def travelling(sizes: Sequence[int], in_objects: Collection[int], *, is_training: bool) -> list[bool]:
-    """Return which results travel with their call. sizes: their bytes for the whole batch. in_objects: the numbers of those in objects."""
+    """Return for each output whether it is small enough to be sent with its forward pass.
+
+    Args:
+        sizes: The size of each output for the full batch, in bytes.
+        in_objects: The indices of the outputs that are attributes of objects, such as a key-value cache.
+        is_training: Whether the lower limit for training applies.
+    """
     limit = TRAINING_BYTES if is_training else EVALUATION_BYTES
     left = CALL_BYTES
     are_objects_small = sum(sizes[number] for number in in_objects) <= OBJECT_BYTES
@@ -82,7 +98,10 @@ def on_host(results: Sequence[Packed]) -> list[Packed]:
 
 
 def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
-    """Return the bytes of results. extra: further values, as JSON can store them."""
+    """Serialize outputs, along with any JSON value in `extra`.
+
+    There are three sections: a JSON header, the small tensors and the large tensors. A full log drops the last one.
+    """
     rows: list[Any] = []
     small: list[bytes] = []
     large: list[bytes] = []
@@ -96,7 +115,11 @@ def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
 
 
 def unpack(data: bytes) -> tuple[list[Packed], Any]:
-    """Return the arguments of `pack`. Raises ValueError if the bytes are invalid."""
+    """Return the outputs and the extra value that `pack` serialized.
+
+    Raises:
+        ValueError: If the bytes are invalid.
+    """
     try:
         header, *values = split(data)
         described, extra = (_read_known_header if len(header) <= CACHED_BYTES else _read_header)(header)
@@ -120,7 +143,7 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
 
 
 def _read_header(header: bytes) -> tuple[list[Packed], Any]:
-    """Return (the results without their values, the further values)."""
+    """Parse and validate a header. Return the outputs without their values, and the extra value."""
     rows, extra = json.loads(header)
     results = []
     for name, shape, requires_grad, dim, weight, travels in rows:

@@ -1,4 +1,4 @@
-"""Takes rows out of the arguments and the results of a call."""
+"""Selects samples from the arguments and outputs of a forward pass."""
 
 from __future__ import annotations
 
@@ -15,7 +15,14 @@ Rows: TypeAlias = range | Tensor
 
 
 def take_rows(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
-    """Return the part of a tensor that belongs to some of `size` rows. Each row can have several elements in this dimension."""
+    """Return the slice of a tensor that belongs to some samples.
+
+    Args:
+        tensor: A full-batch tensor.
+        dim: Its batch dimension. Each sample can span several consecutive rows, as in [batch * tokens, features].
+        rows: The samples to select.
+        size: The batch size.
+    """
     each = tensor.shape[dim] // size
     if isinstance(rows, range):
         return tensor.narrow(dim, rows.start * each, len(rows) * each)
@@ -24,7 +31,13 @@ def take_rows(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
 
 
 def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list[Any]:
-    """Return the arguments for some rows. Those of the first dimension keep their memory format."""
+    """Return the flattened arguments for some samples. Batch-first tensors keep their memory format.
+
+    Args:
+        leaves: The flattened arguments of the full batch.
+        cuts: The batch dimension of each argument that has one, by leaf index.
+        rows: The samples to select.
+    """
     cut = list(leaves)
     for place, dim in cuts.items():
         part = take_rows(leaves[place], dim, rows, leaves[place].shape[dim])

@@ -25,7 +25,7 @@ _IMMUTABLE: Final = (*PLAIN, type, PurePath, numpy.generic, numpy.dtype)
 
 
 class Opaque(Exception):
-    """A value contains an object that can't be taken apart."""
+    """A value contains an object that Grapevine can't flatten or copy."""
 
 
 class Metadata(NamedTuple):
@@ -68,9 +68,10 @@ class Metadata(NamedTuple):
             return self.cls is other.cls and _are_equal(self.attributes, other.attributes)
 
     def signature(self, tensor: Tensor) -> tuple[object, ...]:
-        """Return what the arguments of one kind of call have in common.
+        """Return this argument's part of the call signature: its class, and which attributes differ between samples.
 
-        This includes which attributes differ between samples. Only such a batch shows a shardability check whether the model reads them."""
+        Only a batch in which an attribute differs lets the shardability check detect whether the model reads it.
+        """
         if self.attributes is None:
             return self.cls.__name__, None
         with as_plain_tensors():
@@ -97,7 +98,11 @@ class ResultType(NamedTuple):
 
     @classmethod
     def of(cls, result: Metadata, arguments: Mapping[int, Metadata]) -> ResultType:
-        """Raises Opaque if an attribute is neither a constant nor that of an argument."""
+        """Find the source of each attribute of an output.
+
+        Raises:
+            Opaque: If an attribute is neither a constant nor that of an argument.
+        """
         if result.attributes is None:
             raise Opaque
         with as_plain_tensors():
@@ -127,12 +132,13 @@ def plain_alias(tensor: Tensor) -> Tensor:
 
 @lru_cache(maxsize=256)
 def _is_thin(cls: Any) -> bool:
+    """Return whether a tensor class has neither its own `__torch_dispatch__` nor slots."""
     has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
     return cls.__torch_dispatch__ is Tensor.__torch_dispatch__ and not has_slots
 
 
 def _is_internal(name: str) -> bool:
-    """`torch.compile` and loading/placeholder.py put attributes on the tensors of the script."""
+    """Return whether `torch.compile` or loading/placeholder.py set this attribute, rather than the script."""
     return "_dynamo_" in name or name == "skipped_batch"
 
 
@@ -141,6 +147,7 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _origin(name: str, value: Any, arguments: Mapping[int, Metadata]) -> Any:
+    """Return the `Source` of an output's attribute, or its value if it is a constant. Raises Opaque otherwise."""
     for place, argument in arguments.items():
         if argument.attributes is not None and name in argument.attributes:
             is_shared = value is argument.originals[name]

@@ -1,4 +1,4 @@
-"""Takes the arguments and the results of a call apart into tensors and plain values, and builds them again."""
+"""Flattens the arguments and outputs of a forward pass into tensors and plain values, and rebuilds them, like torch's pytrees."""
 
 from __future__ import annotations
 
@@ -23,9 +23,16 @@ Build = Callable[[Iterator[Any]], Any]
 
 
 class Tree(NamedTuple):
-    """leaves: tensors and plain values. shape: the types and keys of the containers. in_objects: the numbers of the leaves that are
-    attributes of objects, such as a cache. lengths: of the lists and tuples that hold plain values. metadata: of the tensors that
-    have a subclass or attributes, by their numbers."""
+    """A flattened nested value.
+
+    Attributes:
+        leaves: Its tensors and plain values.
+        shape: The types and keys of its containers.
+        in_objects: The indices of the leaves that are attributes of objects, such as a key-value cache.
+        lengths: The lengths of its inner lists and tuples without tensors. These may hold one item per sample, and can't be sliced.
+        builder: Rebuilds the value from an iterator of leaves.
+        metadata: The subclass and attributes of each tensor that has any, by leaf index.
+    """
 
     leaves: list[Any]
     shape: tuple[object, ...]
@@ -40,7 +47,15 @@ class Tree(NamedTuple):
 
 
 def take_apart(value: Any, *, objects: bool = False) -> Tree:
-    """Return the tree of a value. objects: whether to look into objects other than containers and data classes. Raises Opaque."""
+    """Flatten a nested value.
+
+    Args:
+        value: The value.
+        objects: Whether to also flatten objects other than containers and data classes.
+
+    Raises:
+        Opaque: If the value is too deep or too large, or contains an unsupported object.
+    """
     leaves: list[Any] = []
     shape: list[object] = []
     in_objects: set[int] = set()
@@ -71,7 +86,7 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
 
 
 def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable[[list[Any]], Any], bool]:
-    """Return (the values in a container, their keys, a function that makes such a container, whether it is another object)."""
+    """Return a container's values, their keys, a function that rebuilds it, and whether it is an arbitrary object. Raises Opaque."""
     kind = type(node)
     if kind in (tuple, list):
         return node, len(node), kind, False
@@ -122,10 +137,10 @@ def unwrapped(arguments: Tree) -> Tree | None:
 
 
 class Form(NamedTuple):
-    """What the results of a kind of call have in common: everything but the content of their tensors.
+    """The structure of a forward pass's output: everything except the contents of its tensors.
 
     Attributes:
-        tree: In place of each tensor, it has the class `Tensor` or a `ResultType`.
+        tree: The flattened output, with the class `Tensor` or a `ResultType` in place of each tensor.
         places: The indices of these leaves.
     """
 
@@ -134,7 +149,11 @@ class Form(NamedTuple):
 
     @classmethod
     def of(cls, tree: Tree, arguments: Tree) -> Form:
-        """Raises Opaque if a tensor can't be restored from its values and the arguments."""
+        """Return the structure of a flattened output.
+
+        Raises:
+            Opaque: If a tensor can't be restored from its values and the arguments.
+        """
         places = tuple(number for number, leaf in enumerate(tree.leaves) if isinstance(leaf, Tensor))
         leaves = [Tensor if isinstance(leaf, Tensor) else leaf for leaf in tree.leaves]
         for place, metadata in tree.metadata.items():
@@ -149,7 +168,7 @@ class Form(NamedTuple):
         return self.tree.leaves[self.places[number]] is Tensor
 
     def build(self, tensors: Sequence[Tensor], arguments: Tree) -> Any:
-        """Return the result of a call. The tensors get their classes and attributes in place."""
+        """Rebuild the output around these tensors, which get their classes and attributes in place."""
         leaves = list(self.tree.leaves)
         for place, tensor in zip(self.places, tensors, strict=True):
             if leaves[place] is not Tensor:
@@ -163,12 +182,12 @@ def tensors_of(tree: Tree) -> list[Tensor]:
 
 
 def is_filled(arguments: Any, result: Any) -> bool:
-    """Return whether a call has returned the dict that is its first argument, as the modules of sentence-transformers do."""
+    """Return whether a forward pass returned the dict that is its first argument, as the modules of sentence-transformers do."""
     return isinstance(result, MutableMapping) and bool(arguments[0]) and result is arguments[0][0]
 
 
 def has_changed(given: Tree, arguments: Any) -> bool:
-    """Return whether a call has changed the containers of its arguments, or the attributes of their tensors."""
+    """Return whether a forward pass changed the containers of its arguments, or the attributes of their tensors."""
     try:
         now = take_apart(arguments)
     except Opaque:

@@ -1,1 +1,1 @@
-"""Finds out by experiment whether a call can be divided. Begin to read at trial.py."""
+"""The shardability check, which tests whether sharding a forward pass preserves its outputs and gradients. Start with `Trial`."""

@@ -29,7 +29,7 @@ TRAINING_PASSES, EVALUATION_PASSES = 6, 3
 
 
 class Admission:
-    """Admits the checks of one script. It follows the open forward passes, to tell models from their inner modules."""
+    """Schedules shardability checks within a time budget. It tracks nested forward passes, to tell models from their submodules."""
 
     def __init__(self) -> None:
         self._open: list[nn.Module] = []
@@ -87,6 +87,7 @@ class Admission:
         return kind.doubts.trial_seconds
 
     def _is_main(self, module: nn.Module) -> bool:
+        """Return whether a module is the outermost model, or holds nearly all of its parameters."""
         return not self._open or _size(module) >= BODY * _size(self._open[0])
 
 

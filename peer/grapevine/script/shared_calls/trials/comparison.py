@@ -1,13 +1,16 @@
-"""The experiments of a trial, for one way to cut the arguments.
+"""The experiments of a shardability check, for one choice of batch dimensions.
 
-1. A few rows go forward and backward. This shows side effects, and the form of the results.
-2. The real batch is computed at once and in two pieces, without gradients.
-3. The few rows are computed in two pieces too, with gradients. These show a dependence that the results hide, as behind a layer of zeros.
+1. A probe batch of a few samples runs forward and backward. This reveals side effects and the structure of the outputs.
+2. The real batch runs once in full and once as two shards, without gradients.
+3. The probe batch also runs as two shards, with gradients. These reveal dependencies between samples that the outputs hide,
+   for example behind a zero-initialized layer.
 
-If the few rows are the whole batch, 2 and 3 use the same pieces.
+If the probe batch is the full batch, experiments 2 and 3 use the same shards.
 
-Results that differ between shapes must pass two more tests. At the same shape, where a device rounds in the same way, rows must not depend
-on the other rows. And the difference must not exceed the measured effect of rounding (rounding.py)."""
+Kernels round differently for different shapes, so the outputs may differ slightly. They must then pass two more tests. At a fixed
+batch shape, a sample's outputs must not depend on the other samples. And the difference must not exceed the measured effect of
+rounding (rounding.py).
+"""
 
 from __future__ import annotations
 
@@ -48,8 +51,17 @@ EXTREMES: Final = (1e-4, 1 - 1e-4)
 
 
 class Comparison:
-    """Compares the results of whole batches with those of their pieces, for one way to cut the arguments. Its methods raise Contradicted,
-    and the errors of the module."""
+    """Compares the outputs and gradients of a full batch with those of its shards.
+
+    Its methods raise `Contradicted` if they differ, and propagate the module's own errors.
+
+    Args:
+        run: Runs the module in a sandbox.
+        leaves: The flattened arguments.
+        cuts: The batch dimension of each argument that has one, by leaf index.
+        size: The batch size.
+        first_rows: Samples that the probe batch must include.
+    """
 
     def __init__(
         self,
@@ -75,7 +87,12 @@ class Comparison:
         return self._compute(leaves, how._replace(chance=self._chance))
 
     def begin(self, count: int = 0, shift: int = 0) -> Run:
-        """Choose a few rows, and compute them with gradients."""
+        """Choose a probe batch, and run it forward and backward.
+
+        Args:
+            count: Its number of samples. With 0, it has up to three.
+            shift: Different values select different samples.
+        """
         count = min(count or (3 if self.size >= 8 else 2), self.size)
         spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
         rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
@@ -85,7 +102,7 @@ class Comparison:
         return self._of_few
 
     def complete(self, recipe: Recipe) -> Recipe:
-        """Return the recipe with its joins."""
+        """Run the remaining experiments, and return the sharding spec with a merge rule for each output."""
         self._recipe = recipe._replace(num_rows=self.size)
         size = self.size
         while True:
@@ -106,6 +123,7 @@ class Comparison:
         return self._recipe if "mean" in self._recipe.joins else self._recipe._replace(counts={})
 
     def _compare_batch(self, size: int) -> None:
+        """Compare the outputs of the first `size` samples with those of two shards."""
         leaves = cut_rows(self._leaves, self.cuts, range(size))
         whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
         # An odd split point cuts through groups of related samples, such as pairs.
@@ -119,8 +137,11 @@ class Comparison:
             raise Contradicted(UNCLEAR)
 
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
-        """Compare a batch of only the few rows. The backward passes need the joins, which are known only after both pieces.
-        So each piece guesses them, and its gradients are used if it was right."""
+        """Compare the outputs if the probe batch is the full batch, and compute the shards' gradients in the same runs.
+
+        The backward passes need the merge rules, which are known only after both shards ran. So each shard guesses them, and the
+        gradients are reused if the guesses were right.
+        """
         whole = self._of_few
         guesses: dict[range, tuple[tuple[Join, ...], float]] = {}
 
@@ -147,6 +168,7 @@ class Comparison:
         self._pieces = runs if all(map(is_right, halves)) else []
 
     def _compare_few(self, split: int) -> None:
+        """Compare the gradients of the probe batch with those of two shards, the first of which has `split` samples."""
         halves = range(split), range(split, self._num_few)
         self._recipe = self._recipe._replace(min_rows=split)
         if self._num_few == self.size and not (self._of_few.gradients or self._of_few.seen.decides):
@@ -164,6 +186,7 @@ class Comparison:
             self._compare_branches(halves)
 
     def _compare_branches(self, halves: Sequence[range]) -> None:
+        """Repeat the comparison with extreme random numbers, to cover the branches that the model takes at random."""
         usual = self._of_few.results
         for chance in EXTREMES:
             self._chance = chance
@@ -173,12 +196,16 @@ class Comparison:
                 self._compare(self._few, run, [How(self.cuts, rows) for rows in halves])
 
     def repeats_results(self) -> bool:
-        """Return whether a second call has the results of the first one."""
+        """Return whether a second consecutive forward pass has the same outputs as the first."""
         again = self._run(self._few, How(repeats=True)).results
         return max(map(error_of, again, self._of_few.results), default=0.0) <= EQUAL
 
     def _compare(self, leaves: list[Any], whole: Run, hows: Sequence[How]) -> list[Run]:
-        """Compute two pieces, and compare their results with the whole ones. The first comparison finds the joins."""
+        """Run two shards, and compare their merged outputs with those of the full batch. The first comparison chooses the merge rules.
+
+        Returns:
+            The runs of the shards, without their outputs to save memory.
+        """
         if _has_nan(whole):
             raise Contradicted(UNCLEAR)
         runs = [self._run(leaves, how) for how in hows]
@@ -210,12 +237,13 @@ class Comparison:
         return runs
 
     def _share(self, ways: counts.Counts, leaves: list[Any], rows: range) -> float:
+        """Return the weight of these samples in a mean over the batch."""
         return float(counts.weights_of(ways, leaves, self.cuts)[0][rows.start : rows.stop].sum())
 
     # Independence tests, which keep the batch shape fixed
 
     def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
-        """Return whether these results pass the tests at the same shape. Each test runs once, for all results of its kind."""
+        """Return whether the outputs with these indices treat samples independently. Each test covers all outputs that it applies to."""
         joins = self._recipe.joins
         errors: dict[int, float] = {}
         if any(isinstance(joins[number], int) for number in numbers):
@@ -230,7 +258,10 @@ class Comparison:
         return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
 
     def _errors_of_kept_rows(self, leaves: list[Any], whole: Run, size: int) -> dict[int, float]:
-        """Keep a quarter of the rows, and replace the others by the last kept one. Rows that are sorted by length stay so."""
+        """Return how much the per-sample outputs of the first quarter of the batch change when the other samples are replaced.
+
+        The replacement is the last kept sample, so a batch that is sorted by length stays sorted.
+        """
         kept = range(-(-size // 4))
         run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
         # If inner shapes depend on the data, as in a mixture of experts, the two runs round differently and can't be compared.
@@ -242,7 +273,7 @@ class Comparison:
         return errors
 
     def _errors_of_pairs(self) -> dict[int, float]:
-        """For a sum over independent rows, f(a, b) + f(b, a) = f(a, a) + f(b, b)."""
+        """Return how much each reduced output violates f(a, b) + f(b, a) = f(a, a) + f(b, b), which holds for independent samples."""
         numbers = [number for number, join in enumerate(self._recipe.joins) if not isinstance(join, int)]
         shares = counts.weights_of(self._recipe.counts, self._few, self.cuts)[0]
         terms = {number: list[Tensor]() for number in numbers}
@@ -267,7 +298,7 @@ class Comparison:
     # Rounding errors
 
     def _are_rounded(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
-        """Return whether rounding explains these errors. It is measured with the few rows, and if necessary with these."""
+        """Return whether rounding explains these errors. Its effect is measured on the probe batch, and if necessary on `leaves`."""
 
         def explains() -> bool:
             floors = [whole.seen.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
@@ -283,6 +314,7 @@ class Comparison:
         return explains()
 
     def _measure(self, leaves: list[Any], plain: Run) -> None:
+        """Repeat the run `plain` with injected rounding errors, and record how much its outputs and gradients change."""
         run = self._run(leaves, How(seeds=_seeds if plain.gradients else None, jitters=True))
         noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
         self._noise = [*map(max, noise, self._noise or noise)]
@@ -298,7 +330,7 @@ class Comparison:
         return self._weighted_seeds(rows, self._recipe.joins, self._share(self._recipe.counts, self._few, rows))
 
     def _weighted_seeds(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
-        """Return the gradients of a piece's results that belong to those of the few rows. share: the piece's weight in a mean."""
+        """Return a shard's share of the probe batch's `grad_outputs`. `share` is the shard's weight in a mean."""
         seeds: list[Tensor | None] = []
         for seed, join in zip(_seeds(self._of_few.results), joins, strict=True):
             weight = weight_of(join, share, len(rows) / self._num_few)
@@ -309,6 +341,7 @@ class Comparison:
         return seeds
 
     def _has_same_gradients(self, pieces: Sequence[Run]) -> bool:
+        """Return whether the gradients of the two shards sum to those of the probe batch, up to rounding."""
         if not self._of_few.gradients:
             return True
         expected, first, second = (torch.stack(run.gradients) for run in (self._of_few, *pieces))
@@ -330,7 +363,7 @@ def _has_nan(run: Run) -> bool:
 
 
 def _seeds(results: list[Tensor], *_: object) -> list[Tensor | None]:
-    """Return irregular gradients of about the same norm for all results."""
+    """Return deterministic, irregular `grad_outputs` with about the same norm for all outputs."""
     seeds: list[Tensor | None] = []
     for number, each in enumerate(results):
         count = each.numel()
@@ -343,6 +376,6 @@ def _seeds(results: list[Tensor], *_: object) -> list[Tensor | None]:
 
 
 def _gradient_errors(found: Tensor, expected: Tensor) -> Tensor:
-    """Return the relative error of each gradient. One that is almost zero is compared with the largest one."""
+    """Return the relative error of each gradient. For a gradient near zero, it is relative to 1% of the largest norm."""
     norms = expected.norm(dim=1)
     return (found - expected).norm(dim=1) / (norms + 0.01 * norms.max() + 1e-30)  # type: ignore[no-any-return]

@@ -1,6 +1,7 @@
-"""Remembers the items of dicts, lists, sets and deques, so that a change is noticed and can be undone.
+"""Takes snapshots of dicts, lists, sets and deques, to detect and undo changes.
 
-A large model has thousands of them. So all items stand in one list, and the usual case needs no loop in Python."""
+A large model has thousands of containers. Their items are stored in flat lists, so the usual case of no change needs no Python loop.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,15 @@ from grapevine.script.shared_calls.tensors.trees import PLAIN
 
 
 class Containers:
-    """values: those of all dicts."""
+    """A shallow snapshot of many containers.
+
+    Args:
+        dicts: The dicts.
+        others: The lists, sets and deques.
+
+    Attributes:
+        values: The values of all dicts at the time of the snapshot.
+    """
 
     def __init__(self, dicts: Sequence[dict[Any, Any]], others: Sequence[Any]) -> None:
         self._dicts = dicts
@@ -50,6 +59,7 @@ class Containers:
                 yield container, content
 
     def restore(self) -> None:
+        """Restore the contents of all changed containers in place."""
         for container, old in self.changes():
             if isinstance(container, dict):
                 for key in container.keys() - old.keys():
@@ -65,9 +75,10 @@ class Containers:
 
 
 def is_renewed(container: Any, old: Any) -> bool:
-    """Return whether a dict has only got new objects with the meaning of its old ones.
+    """Return whether the only change to a dict is that values were replaced with equivalent objects.
 
-    Switching gradient checkpointing off and on does that: it makes a new `partial`, and registers the same forward hook once more."""
+    Switching gradient checkpointing off and on does that: it creates a new `partial`, and registers the same forward hook again.
+    """
     if not isinstance(container, dict):
         return False
     if container.keys() == old.keys():
@@ -77,12 +88,14 @@ def is_renewed(container: Any, old: Any) -> bool:
 
 
 def _code_of_hook(key: object, value: object) -> CodeType | None:
+    """Return the code object if a dict item is a stateless hook from a known package, and otherwise None."""
     if type(key) is not int or not isinstance(value, FunctionType) or value.__closure__ or value.__defaults__:
         return None
     return value.__code__ if str(value.__module__).partition(".")[0] in KNOWN_PACKAGES else None
 
 
 def _is_equivalent(old: Any, new: Any) -> bool:
+    """Return whether two values are interchangeable. Lists and `partial` objects are compared by content."""
     if is_same(old, new) or type(old) is type(new) is RemovableHandle:
         return True
     if type(old) is not type(new):
@@ -93,4 +106,5 @@ def _is_equivalent(old: Any, new: Any) -> bool:
 
 
 def is_same(old: Any, new: Any) -> bool:
+    """Return whether two values are the same object, or equal plain values."""
     return old is new or (type(old) is type(new) and isinstance(old, PLAIN) and old == new)

@@ -1,4 +1,4 @@
-"""Remembers what tensors, arrays and random generators contain, so that a change is noticed and can be undone."""
+"""Takes snapshots of tensors, arrays and random generators, to detect and undo changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, 
 
 
 class Contents:
-    """values: objects of KINDS, or the modules `random` and `numpy.random`."""
+    """A snapshot of the data in tensors, arrays and generators. For large or trainable tensors, it only has the storage and the version.
+
+    Args:
+        values: Instances of `KINDS`, or the modules `random` and `numpy.random`.
+    """
 
     def __init__(self, values: Sequence[Any]) -> None:
         self._tensors = [each for each in values if isinstance(each, Tensor) and has_storage(each)]
@@ -35,7 +39,7 @@ class Contents:
         self._states = [*map(_state, self._others)]
 
     def has_changed(self) -> bool:
-        """It waits once for each device that has small tensors."""
+        """Return whether anything differs from the snapshot. This synchronizes each device that has small tensors once."""
         return (
             [*map(_mark, self._tensors)] != self._marks
             or not all(map(torch.equal, map(_joined, self._small.values()), self._bytes))
@@ -64,6 +68,7 @@ class Contents:
 
 
 def _is_copied(tensor: Tensor) -> bool:
+    """Return whether the snapshot includes this tensor's values."""
     is_plain = type(tensor) is Tensor or (type(tensor) is nn.Parameter and not tensor.requires_grad)
     return (
         is_plain
@@ -73,6 +78,7 @@ def _is_copied(tensor: Tensor) -> bool:
 
 
 def _mark(tensor: Tensor) -> tuple[int, int]:
+    """Return a tensor's storage id and version counter."""
     return storage_id(tensor.untyped_storage()), 0 if tensor.is_inference() else version_of(tensor)
 
 
@@ -81,6 +87,7 @@ def _joined(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def _state(value: Any) -> Any:
+    """Return a copy of a generator's state or of a small array. Return None for a large array."""
     if isinstance(value, numpy.ndarray):
         return value.copy() if value.size <= MAX_ELEMENTS else None
     if isinstance(value, torch.Generator):
@@ -91,6 +98,7 @@ def _state(value: Any) -> Any:
 
 
 def _set_state(value: Any, state: Any) -> None:
+    """Restore what `_state` returned."""
     if isinstance(value, numpy.ndarray):
         value[...] = state
     elif isinstance(value, torch.Generator):

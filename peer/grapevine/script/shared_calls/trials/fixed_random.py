@@ -1,7 +1,8 @@
-"""Replaces the random operators in a trial, so that a row gets the same result in any batch.
+"""Makes random operators deterministic during a shardability check, so that a sample gets the same output in any batch.
 
-A result still depends on the tensors that describe its distribution, so the trial sees if these mix the rows. An unknown operator draws
-its numbers as usual, and the trial then refuses the call."""
+The replacement still depends on the distribution's parameters, so the check detects if those mix samples. An unknown operator stays
+random, which makes the check fail.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,14 @@ AROUND_ARGUMENT: Final = ("poisson", "binomial", "standard_gamma", "sample_diric
 
 
 def replace_draw(name: str, named: Mapping[str, Any], result: Any, value: float) -> None:
-    """Overwrite the result of a random operator. named: its arguments. value: what a uniform distribution gives."""
+    """Overwrite the result of a random operator with deterministic values.
+
+    Args:
+        name: The operator's name.
+        named: Its arguments, by name.
+        result: Its result, which is changed in place.
+        value: The number between 0 and 1 that replaces a uniform random number.
+    """
     if name in CONTINUOUS:
         result.fill_(value)
     elif name in WHOLE:

@@ -1,4 +1,4 @@
-"""Finds out how the results of two pieces of a batch give those of the whole batch, and with which error."""
+"""Finds the rule that merges the outputs of shards into the full-batch output: concatenate, sum, average, or take any one of them."""
 
 from __future__ import annotations
 
@@ -18,20 +18,31 @@ EQUAL: Final = 1e-5
 
 
 def weight_of(join: Join, share: float, fraction: float) -> float:
-    """Return the weight of a shard's result. share: its weight in a mean. fraction: of the rows."""
+    """Return the weight of a shard's output in the merged output.
+
+    Args:
+        join: The merge rule.
+        share: The shard's weight in a mean, such as its fraction of the tokens.
+        fraction: Its fraction of the samples.
+    """
     if join == "mean":
         return share
     return fraction if join == "same" else 1.0
 
 
 class Pieces(NamedTuple):
-    """rows: of each piece. shares: their weights in a mean; None if these are unknown."""
+    """A split of a batch into shards.
+
+    Attributes:
+        rows: The sample range of each shard.
+        shares: The weight of each shard in a mean, or None if the weights are unknown.
+    """
 
     rows: Sequence[range]
     shares: Sequence[float] | None
 
     def error(self, join: Join, whole: Tensor, parts: Sequence[Tensor]) -> float:
-        """Return the relative error of one result if its parts are joined in this way."""
+        """Return the relative error of merging `parts` with this rule, compared with `whole`. It is infinite if the rule does not apply."""
         if any(part.dim() != whole.dim() or part.dtype != whole.dtype for part in parts):
             return math.inf
         if isinstance(join, int):
@@ -53,12 +64,13 @@ class Pieces(NamedTuple):
         return error_of(sum(terms, torch.zeros_like(whole)), whole, scale)
 
     def best_join(self, whole: Tensor, parts: Sequence[Tensor]) -> Join:
+        """Return the merge rule with the smallest error. In a tie, the more likely rule wins."""
         joins = possible_joins(whole, parts)
         return min(joins, key=lambda join: max(self.error(join, whole, parts), EQUAL)) if joins[1:] else joins[0]
 
 
 def possible_joins(whole: Tensor, parts: Sequence[Tensor]) -> list[Join]:
-    """Return the joins that fit the shapes, the most likely one first."""
+    """Return the merge rules that fit the shapes, the most likely one first."""
     sizes = (enumerate(zip(part.shape, whole.shape, strict=False)) for part in parts)
     if dims := [dim for each in sizes for dim, (a, b) in each if a != b]:
         return [min(dims)]
@@ -67,7 +79,7 @@ def possible_joins(whole: Tensor, parts: Sequence[Tensor]) -> list[Join]:
 
 
 def is_telling(result: Tensor, join: Join) -> bool:
-    """Return whether a result would have shown that rows depend on each other."""
+    """Return whether an output varies with the samples, so that it could reveal a dependency between them."""
     if isinstance(join, int):
         return bool(result.numel()) and not torch.equal(result, result.narrow(join, 0, 1).expand_as(result))
     return join != "same"

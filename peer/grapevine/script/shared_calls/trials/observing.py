@@ -1,5 +1,8 @@
-"""Sees each operator of a call in a trial. It removes random numbers and the statistics of the batch, and stops the call before it writes
-into a tensor of the script."""
+"""Intercepts every operator during a shardability check.
+
+It removes randomness and batch statistics so that runs are comparable, and aborts the forward pass before it modifies one of the
+script's tensors.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,19 @@ T: Final[Any] = Tensor
 
 
 class _Facts(NamedTuple):
-    """What the schema of an operator says. written: the arguments that it changes. draws: whether it uses a random generator.
-    dropout: the argument with its probability. is_view: whether it computes nothing. is_usual: whether no rule below applies to it."""
+    """The properties of an operator, derived from its schema.
+
+    Attributes:
+        name: Its name, without trailing underscores.
+        arguments: The names of its arguments.
+        defaults: The defaults of `reduction` and `ignore_index`, if it has these arguments.
+        written: The arguments that it modifies.
+        draws: Whether it uses a random generator.
+        dropout: The argument that holds its dropout probability, if any.
+        sums: Whether its summation order, and thus its rounding, can depend on the shape.
+        is_view: Whether it only returns a view.
+        is_usual: Whether it needs no special handling.
+    """
 
     name: str
     arguments: Sequence[str] = ()
@@ -48,6 +62,7 @@ class _Facts(NamedTuple):
 
 @cache
 def _facts_of(operator: Any) -> _Facts:
+    """Read an operator's properties from its schema."""
     if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
         return _Facts(operator.name())
     name = operator.overloadpacket.__name__.rstrip("_")
@@ -64,6 +79,7 @@ def _facts_of(operator: Any) -> _Facts:
 
 
 def _tensors(values: Iterable[Any]) -> list[Tensor]:
+    """Return the tensors in nested lists and tuples."""
     found = []
     for value in values:
         if isinstance(value, Tensor):
@@ -74,12 +90,18 @@ def _tensors(values: Iterable[Any]) -> list[Tensor]:
 
 
 class Seen:
-    """What a call has done.
+    """A summary of the operators that one run executed.
 
-    denominators: the numbers by which it has divided, also inside a mean. compared: the whole numbers with which it has compared tensors.
-    draws: whether it has drawn random numbers. decides: whether these are single or uniform, as for a decision.
-    normalizes: whether it has used BatchNorm on its batch.
-    path: a hash of its operators and their shapes. roundoff: of its least precise sums. scalar_roundoff: of its reduced values."""
+    Attributes:
+        denominators: The scalars that it divided by, including those inside means.
+        compared: The integers that it compared tensors with, such as a padding index.
+        draws: Whether it drew random numbers.
+        decides: Whether any of them was a scalar or uniform, so that the model may branch on it.
+        normalizes: Whether it used BatchNorm with batch statistics.
+        path: A hash of its operators and their output shapes.
+        roundoff: The relative rounding error of its least precise summation.
+        scalar_roundoff: The relative rounding error of its least precise scalar.
+    """
 
     def __init__(self) -> None:
         self.denominators: list[float] = []
@@ -90,8 +112,18 @@ class Seen:
 
 
 class Observer(internals.TorchDispatchMode):
-    """statistics: the copies of running statistics, which the call may change. inputs: the tensors with the rows. chance: the random
-    number in decisions. jitters: whether to add rounding errors. obstacle: why it has stopped the call, which may have caught that."""
+    """A dispatch mode that traces one run and prevents side effects on tensors.
+
+    Args:
+        statistics: Copies of the running statistics, which the run may modify.
+        inputs: The tensors that hold the samples.
+        chance: The value that replaces random numbers that the model may branch on.
+        jitters: Whether to inject rounding errors.
+
+    Attributes:
+        seen: The trace so far.
+        obstacle: Why the run was aborted, or empty. It is stored because the model may catch the exception.
+    """
 
     supports_higher_order_operators = True
 
@@ -105,23 +137,27 @@ class Observer(internals.TorchDispatchMode):
         self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
     def has_made(self, tensor: Tensor) -> bool:
+        """Return whether a tensor's memory belongs to this run, so that the run may modify it."""
         return _memory(tensor) in self._made
 
     @contextmanager
     def observing(self) -> Iterator[None]:
+        """Trace functions and operators inside a `with` block."""
         with _Functions(self), self:
             yield
 
     def stop(self, obstacle: str) -> NoReturn:
+        """Abort the run, with the reason why it is not shardable."""
         self.obstacle = obstacle
         raise Contradicted(obstacle)
 
     def before_write(self, *written: Any) -> None:
+        """Abort the run if it is about to modify a tensor that it did not create."""
         if not all(map(self.has_made, _tensors(written))):
             self.stop(KEEPS)
 
     def before_read(self, tensor: Tensor) -> None:
-        """A float that leaves torch usually goes to a log, and nothing could take it out again."""
+        """Abort the run if it converts a float that depends on the samples to Python. Such a value is usually logged, irreversibly."""
         if tensor.is_floating_point() and _memory(tensor) in self._of_rows:
             self.stop(KEEPS)
 
@@ -130,6 +166,7 @@ class Observer(internals.TorchDispatchMode):
             return self._dispatch(operator, args, options)
 
     def _dispatch(self, operator: Any, args: Any, options: Any) -> Any:
+        """Run an operator, and track which tensors are new and which depend on the samples."""
         facts = _facts_of(operator)
         options = options or {}
         seen = self.seen
@@ -165,6 +202,7 @@ class Observer(internals.TorchDispatchMode):
         return result
 
     def _run(self, operator: Any, facts: _Facts, args: list[Any], options: dict[str, Any]) -> Any:
+        """Run an operator that needs special handling: check its side effects, disable its dropout and replace its random numbers."""
         name = facts.name
         named = facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
         if name == internals.ITEM_OPERATOR:
@@ -196,6 +234,7 @@ class Observer(internals.TorchDispatchMode):
         return result
 
     def _note_division(self, name: str, args: list[Any], named: dict[str, Any], result: Any) -> None:
+        """Record denominators and compared integers, from which the check infers how a mean weights its samples."""
         seen = self.seen
         if name in ("nll_loss_forward", "nll_loss2d_forward"):
             seen.compared.add(named["ignore_index"])
@@ -212,7 +251,7 @@ class Observer(internals.TorchDispatchMode):
 
 
 class _Functions(TorchFunctionMode):
-    """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
+    """Intercepts what operators don't show: conversions, hooks and assignments. It also replaces BatchNorm with a per-sample norm."""
 
     # These are matched by name, because state/read_hooks.py replaces the methods.
     _READING = frozenset({"tolist", "numpy", "__array__", "__repr__"})
@@ -223,7 +262,7 @@ class _Functions(TorchFunctionMode):
         self._observer = observer
 
     def _run_hook(self, hook: Callable[[Tensor], object], gradient: Tensor) -> None:
-        """A hook that replaces a gradient may clip it, which the small gradients of a trial would not show."""
+        """Run a tensor hook, and abort if it replaces the gradient. It may clip, which the check's small gradients would not reveal."""
         if hook(gradient) is not None:
             self._observer.stop(HOOKS)
 

@@ -1,7 +1,8 @@
-"""Measures differences between tensors, and how large rounding can make them.
+"""Measures differences between tensors, and how much of them rounding can explain.
 
-A device orders its sums by their shape, and a deep model amplifies the resulting errors. A trial measures this amplification: it repeats
-a call with a random error of one rounding after each sum (Monte Carlo arithmetic)."""
+The summation order of a kernel depends on the shape, and a deep model amplifies the resulting errors. The shardability check
+measures this amplification: it repeats a forward pass with a random rounding error after each summation (Monte Carlo arithmetic).
+"""
 
 from __future__ import annotations
 
@@ -32,11 +33,13 @@ def roundoff_of(operator: str, result: Tensor) -> float:
 
 
 def jitter(result: Tensor, roundoff: float) -> None:
+    """Add a random relative error of at most `roundoff` to each element, in place."""
     for part in _parts(result):
         part.addcmul_(part, torch.rand_like(part).sub_(0.5), value=2 * roundoff)
 
 
 def _parts(tensor: Tensor) -> tuple[Tensor, ...]:
+    """Split a large tensor into at most 16 views, to keep temporary tensors small."""
     if tensor.numel() <= PART:
         return (tensor,)
     count = min(-(-tensor.numel() // PART), 16)
@@ -44,8 +47,10 @@ def _parts(tensor: Tensor) -> tuple[Tensor, ...]:
 
 
 def error_of(found: Tensor, expected: Tensor, scale: float = 0.0) -> float:
-    """Return their distance, relative to the norm of the expected tensor or to a larger scale. For whole numbers, return the fraction that
-    differs. The result is infinite if they are not comparable."""
+    """Return the distance between two tensors, relative to the norm of `expected` or to `scale`, whichever is larger.
+
+    For integer tensors, return the fraction of elements that differ. Return infinity if the tensors are not comparable.
+    """
     if found.shape != expected.shape:
         return math.inf
     if torch.equal(found, expected):
@@ -67,7 +72,7 @@ def error_of(found: Tensor, expected: Tensor, scale: float = 0.0) -> float:
 
 
 def folded(gradient: Tensor) -> Tensor:
-    """Return sums over the elements of a gradient [NUM_SUMS]."""
+    """Summarize a gradient as `NUM_SUMS` strided sums, so that comparing gradients needs little memory."""
     flat = gradient.reshape(-1)
     rest = len(flat) % NUM_SUMS
     sums = flat[rest:].view(-1, NUM_SUMS).sum(0, dtype=torch.float32)

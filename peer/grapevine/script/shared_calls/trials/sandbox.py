@@ -1,4 +1,4 @@
-"""Runs a call once for a trial, and leaves no trace in the script."""
+"""Runs forward and backward passes for a shardability check, without side effects on the script."""
 
 from __future__ import annotations
 
@@ -35,8 +35,16 @@ Seeds: TypeAlias = Callable[[list[Tensor], Seen], Sequence[Tensor | None]]
 
 
 class How(NamedTuple):
-    """rows, cuts: which rows of the arguments to compute; None: all. seeds: None leaves out the backward pass. chance, jitters: as in
-    `Observer`. repeats: whether an equal call precedes it."""
+    """The options of one run in the sandbox.
+
+    Attributes:
+        cuts: The batch dimension of each argument that has one, by leaf index.
+        rows: The samples to compute, or None for all.
+        seeds: Returns the `grad_outputs`. None skips the backward pass.
+        chance: The value that replaces random numbers that the model may branch on.
+        jitters: Whether to inject rounding errors.
+        repeats: Whether to run the forward pass twice, and use the second result.
+    """
 
     cuts: Mapping[int, int] = {}
     rows: Rows | None = None
@@ -47,7 +55,17 @@ class How(NamedTuple):
 
 
 class Run(NamedTuple):
-    """gradients: folded, of the trained parameters and the differentiable arguments. The other fields are as in `Recipe`."""
+    """The outcome of one run in the sandbox.
+
+    Attributes:
+        results: The detached output tensors.
+        form: The structure of the output.
+        seen: The operator trace.
+        gradients: A short summary of the gradient of each trainable parameter and differentiable argument.
+        fills: Whether the module writes its outputs into the dict that is its first argument, and returns that dict.
+        depends: The outputs from which each output was computed, by index.
+        twins: Maps each output that repeats an earlier one to the index of that one.
+    """
 
     results: list[Tensor]
     form: Form
@@ -63,7 +81,16 @@ def _needs_graph(_: object) -> NoReturn:
 
 
 class Sandbox:
-    """compute: calls the module with (args, kwargs). counters: the numbers outside the module that its calls have changed."""
+    """Runs a module on copies of its arguments, and undoes its side effects.
+
+    Args:
+        module: The module to check.
+        arguments: Its flattened arguments.
+        compute: Calls the module with `(args, kwargs)`.
+
+    Attributes:
+        counters: The names of the global and closure variables that the runs changed, such as a call counter.
+    """
 
     def __init__(self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any]) -> None:
         self.layers = list(module.modules())
@@ -78,7 +105,7 @@ class Sandbox:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Allow runs inside a `with` block. Compiled code runs as Python there."""
+        """Allow runs inside a `with` block, with a fixed seed, copies of the running statistics, and `torch.compile` disabled."""
         device = self.parameters[0].device
         with ExitStack() as stack:
             # In inference mode, the observer would see functions such as dropout instead of their operators.
@@ -98,7 +125,11 @@ class Sandbox:
             yield
 
     def run(self, leaves: Sequence[Any], how: How) -> Run:
-        """Compute the call. Raises Contradicted, and the errors of the module."""
+        """Run the module on these flattened arguments. Its own errors propagate.
+
+        Raises:
+            Contradicted: If it has side effects or unsupported outputs.
+        """
         if how.seeds is not None or self._needs_graph or not self._precision.records:
             return self._run(leaves, how)
         try:
@@ -112,6 +143,7 @@ class Sandbox:
         return self._run(leaves, how)
 
     def _run(self, leaves: Sequence[Any], how: How) -> Run:
+        """Run the forward pass and the optional backward pass, look for side effects, and restore the script's state."""
         records = self._precision.records
         leaves = [each.detach().requires_grad_() if records and _has_gradient(each) else each for each in leaves]
         inputs = [each for each in leaves if records and _has_gradient(each)]

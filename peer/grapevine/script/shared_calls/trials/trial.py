@@ -1,6 +1,7 @@
-"""The trial: finds out by experiment whether a kind of call can be divided, and how the results of the shards give the whole ones.
+"""The shardability check: tests whether a forward pass can be sharded, and finds out how to merge the outputs of the shards.
 
-It tries each way to cut the arguments (comparison.py), and leaves no trace (sandbox.py)."""
+It tries each candidate batch dimension (comparison.py), without side effects on the script (sandbox.py).
+"""
 
 from __future__ import annotations
 
@@ -31,7 +32,14 @@ from grapevine.system.torch_internals import SCRIPT_MODULE
 
 
 class Trial:
-    """The trial of one call. compute: calls the module with (args, kwargs). min_batch_norm: the rows of a shard with BatchNorm."""
+    """The shardability check of one forward pass.
+
+    Args:
+        module: The module to check.
+        arguments: Its flattened arguments.
+        compute: Calls the module with `(args, kwargs)`.
+        min_batch_norm: The minimum number of samples per shard if the module uses BatchNorm.
+    """
 
     def __init__(
         self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any], min_batch_norm: int = 1
@@ -41,7 +49,15 @@ class Trial:
         self._sandbox = Sandbox(module, arguments, compute)
 
     def run(self, before: Recipe | None = None, first_rows: Sequence[int] = ()) -> Recipe:
-        """Return what this trial and the one before show. first_rows: rows that must be among the few."""
+        """Run the check.
+
+        Args:
+            before: The outcome of the previous check, which this one refines.
+            first_rows: Samples that the gradient comparison must include.
+
+        Returns:
+            How to shard the forward pass. If it is not shardable, `obstacle` gives the reason.
+        """
         sandbox = self._sandbox
         found: list[Recipe] = []
         if has_hooks(sandbox.layers, sandbox.parameters):
@@ -61,7 +77,7 @@ class Trial:
         return self._sandbox.run(leaves, how)
 
     def _candidates(self, before: Recipe | None) -> Iterator[tuple[dict[int, int], int]]:
-        """Yield the ways to cut the arguments, each with its number of rows."""
+        """Yield each candidate as (batch dimension by leaf index, batch size). The choice of the previous check comes first."""
         tensors = {
             place: leaf for place, leaf in enumerate(self._arguments.leaves) if isinstance(leaf, Tensor) and leaf.dim()
         }
@@ -78,6 +94,7 @@ class Trial:
         yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
 
     def _try(self, comparison: Comparison, ways: counts.Counts) -> Recipe:
+        """Check one candidate. `ways` holds the rules for weighting samples in a mean that earlier checks did not rule out."""
         recipe = Recipe(ARGUMENTS)
         is_cpu = self._sandbox.parameters[0].is_cpu
         try:

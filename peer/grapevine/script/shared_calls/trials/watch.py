@@ -1,8 +1,9 @@
-"""Notices whether a call keeps something in Python objects, and undoes that.
+"""Detects and undoes the side effects of a forward pass on Python objects.
 
-It watches the attributes of the modules, the containers and objects in them, and the variables outside that the code of the script's own
-modules names. A global number that changes does not count as kept, because scripts count calls in them.
-A trial restores it, and checks that the results don't depend on it."""
+It watches the attributes of the modules, the containers and objects in them, and the global and closure variables that the script's
+own modules refer to. A change to a global number is tolerated, because scripts count forward passes that way. The shardability
+check restores such a counter, and verifies that the outputs don't depend on it.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +54,14 @@ _USUAL: Final = frozenset(vars(nn.Module()))
 
 
 class Watch:
-    """The present state of modules and of other objects. changing, ignored: tensors, and attributes of the objects, that may change."""
+    """A snapshot of the Python state that a forward pass can reach.
+
+    Args:
+        layers: The modules to watch.
+        changing: Tensors that may change, such as running statistics.
+        objects: Additional objects to watch, such as a trainer.
+        ignored: The attributes of these objects that may change.
+    """
 
     def __init__(
         self,
@@ -85,6 +93,7 @@ class Watch:
         self._containers = Containers(self._dicts, self._collections)
 
     def _add_layers(self, layers: Sequence[nn.Module]) -> None:
+        """Watch the parameters, buffers, children, hooks and attributes of modules."""
         holders: list[Any] = [*map(own_parameters, layers), *map(own_buffers, layers)]
         tables = chain(holders, map(own_children, layers), chain.from_iterable(map(hooks_of, layers)))
         self._dicts += [each for each in tables if isinstance(each, dict)]  # the containers of TorchScript are no dicts
@@ -95,7 +104,7 @@ class Watch:
                 self._add(tensor, 2)
 
     def _add_class(self, kind: type, depth: int) -> None:
-        """Watch the attributes and methods of a class that the script has written, except its constructor."""
+        """Watch the attributes and methods of a class that the script defines, except its constructor."""
         for each in _own_classes(kind):
             for name, value in vars(each).items():
                 if isinstance(value, (*_CONTAINERS, *KINDS)) and not name.startswith("__"):
@@ -106,6 +115,7 @@ class Watch:
                         self._add_variables(method, depth)
 
     def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
+        """Watch an object's `__dict__`, and the contents of its attributes except those in `skipped`."""
         attributes = vars(owner)
         self._dicts.append(attributes)
         for name in filterfalse(skipped.__contains__, attributes):
@@ -114,6 +124,7 @@ class Watch:
                 self._add(value, depth + 1)
 
     def _add(self, value: Any, depth: int) -> None:
+        """Watch a value, and recursively what it contains."""
         if _is_skipped(cast(type, type(value))) or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen.add(id(value))
@@ -144,7 +155,7 @@ class Watch:
             self._add_attributes(value, (), depth)
 
     def _add_variables(self, function: FunctionType, depth: int) -> None:
-        """Watch the variables outside that a function names, and those of the script's functions that it names."""
+        """Watch the global and closure variables that a function of the script uses, including those of the functions that it calls."""
         if function in self._functions or depth > MAX_DEPTH or not _is_own(function.__code__.co_filename):
             return
         self._functions.add(function)
@@ -162,8 +173,10 @@ class Watch:
                 self._add(value, 1)
 
     def switches(self, arguments: Iterable[object], counters: Collection[str]) -> int:
-        """Return a number for the options among the watched values and these arguments: truth values, texts, and which numbers are zero.
-        Code often takes another branch if one of them changes."""
+        """Return a hash of the flags in the watched state and in these arguments: booleans, strings, and which numbers are zero.
+
+        A model often takes another branch if one of them changes. The variables named in `counters` are left out.
+        """
         attributes = self._containers.values
         values = (*arguments, *attributes, *[value for _, name, value in self._variables if name not in counters])
         options = compress(values, map(_SWITCHES.__contains__, map(type, values)))
@@ -176,11 +189,11 @@ class Watch:
         return {name: value for name, value in named if type(value) in (int, float)}
 
     def counters(self) -> set[str]:
-        """Return the names of the variables outside that have changed."""
+        """Return the names of the global and closure variables that changed."""
         return {name for place, name, old in self._variables if _read(place, name) is not old}
 
     def has_changed(self, *, may_renew: bool = False) -> bool:
-        """Return whether the state differs. may_renew: whether equivalent new objects count as the old ones."""
+        """Return whether the state differs from the snapshot. With `may_renew`, replacing an object with an equivalent one is no change."""
         for number, (place, name, old) in enumerate(self._variables):
             new = _read(place, name)
             is_counter = (
@@ -195,12 +208,20 @@ class Watch:
         )
 
     def undo_shard(self) -> None:
-        """Undo the changes. Raises ClusterError if that is impossible."""
+        """Undo the side effects of a shard.
+
+        Raises:
+            ClusterError: If it modified a parameter or a large tensor, of which there is no copy.
+        """
         if not self.restore():
             raise ClusterError(SPOILED, ExitCode.REFUSED)
 
     def restore(self, *, only_modules: bool = False) -> bool:
-        """Undo the changes. Return False if some were inside parameters or large tensors."""
+        """Undo the changes, and return False if some were to parameters or large tensors, which can't be restored.
+
+        Args:
+            only_modules: Restore only attributes and containers, but not variables, tensor values or generators.
+        """
         self._containers.restore()
         if only_modules:
             return True
@@ -217,6 +238,7 @@ class Watch:
 
 
 def _read(place: dict[str, Any] | CellType, name: str) -> Any:
+    """Return the value of a variable in a namespace or a closure cell, or `_MISSING`."""
     if isinstance(place, dict):
         return place.get(name, _MISSING)
     with suppress(ValueError):
@@ -225,6 +247,7 @@ def _read(place: dict[str, Any] | CellType, name: str) -> Any:
 
 
 def _is_own(path: str) -> bool:
+    """Return whether a source file belongs to the script rather than to a library."""
     return not path.startswith(LIBRARIES) and "site-packages" not in path
 
 
@@ -235,11 +258,12 @@ def _is_skipped(kind: type) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _own_classes(kind: type) -> tuple[type, ...]:
-    """Return the class and its bases, as far as the script has written them."""
+    """Return those of a class and its bases that the script defines."""
     files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in kind.__mro__)
     return tuple(each for each, file in zip(kind.__mro__, files, strict=True) if file and _is_own(file))
 
 
 @cache
 def _names(code: CodeType) -> frozenset[str]:
+    """Return the global and attribute names that a code object uses, including its nested functions."""
     return frozenset(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
