@@ -62,7 +62,7 @@ from grapevine.system.torch_internals import (
 from grapevine.training.devices import has_streams, is_supported
 
 #: The maximum number of call signatures per module. Additional ones run as they would without Grapevine.
-MAX_KINDS = 64
+MAX_SIGNATURES = 64
 #: For this many forward passes of a new signature, check whether the script changes weights between `backward` and the optimizer step.
 WATCHED_CALLS = 3
 #: Up to this many optimizers, each with its own backward pass, can share the first training step.
@@ -94,7 +94,7 @@ class Hooks:
         self._group = group
         self._network = network
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
-        self._kinds: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
+        self._signatures: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
         self._unread = UnreadCalls()
         self._replays = Replays()
         self._admission = Admission()
@@ -105,7 +105,7 @@ class Hooks:
         self._loss: Tensor | None = None
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
-        self._knows_trainer = False
+        self._is_trainer_patched = False
         self._step_began_at = 0.0
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
         # Without an optimizer: whether `backward` ran since the last step. None if it never ran.
@@ -121,10 +121,10 @@ class Hooks:
         if self._parts is None:
             exchanges = self._connect()
             pending = PendingGradients(exchanges, self._group, self._network, self._placeholders)
-            forward = FastForward(exchanges)
-            self._parts = exchanges, pending, forward
-            forward.before_load = self._end_fast_forward
-            self._patches.callback(forward.close_progress)
+            fast_forward = FastForward(exchanges)
+            self._parts = exchanges, pending, fast_forward
+            fast_forward.before_load = self._end_fast_forward
+            self._patches.callback(fast_forward.close_progress)
         return self._parts
 
     @property
@@ -137,13 +137,13 @@ class Hooks:
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(after_in_child=self._stop)
         with self._patches as patches:
-            patches.enter_context(patched(nn.Module, "__call__", self._calling))
-            patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
-            patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
+            patches.enter_context(patched(nn.Module, "__call__", self._wrap_module_call))
+            patches.enter_context(patched(torch.autograd, "backward", self._wrap_backward))
+            patches.enter_context(patched(GradScaler, "scale", self._wrap_scale))
             patches.enter_context(gradient_shortcuts(self._placeholders))
-            patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
-            patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
-            patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
+            patches.enter_context(replaced_code("get_total_norm", partial(self._wrap_with_logging, "norm")))
+            patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._wrap_with_logging, "overflow")))
+            patches.enter_context(patched(DataLoader, "__init__", self._wrap_loader_init))
             patches.enter_context(seen_reads(self.current_reads))
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
@@ -157,7 +157,7 @@ class Hooks:
     def _stop(self) -> None:
         self.is_active = False
 
-    def _is_outside(self) -> bool:
+    def _should_intercept(self) -> bool:
         """Return whether the hooks apply now: they are active, and the training thread runs script code rather than engine code.
 
         Until training starts, any thread that gets here with gradients enabled becomes the training thread.
@@ -180,10 +180,10 @@ class Hooks:
 
     def current_reads(self) -> Reads | None:
         """Return the log for tensor values that the script reads, or None if reads are not logged at this point."""
-        if self._parts is None or not (self.has_trained and self._is_outside()):
+        if self._parts is None or not (self.has_trained and self._should_intercept()):
             return None
-        exchanges, _, forward = self._parts
-        return None if exchanges.is_nested else forward.reads
+        exchanges, _, fast_forward = self._parts
+        return None if exchanges.is_nested else fast_forward.reads
 
     def current_skipping(self) -> Skipping | None:
         """Return the batch skipper, or None if batches are not logged at this point. They are logged wherever tensor reads are."""
@@ -191,11 +191,11 @@ class Hooks:
 
     # Forward passes
 
-    def _calling(self, call: Method) -> Method:
+    def _wrap_module_call(self, call: Method) -> Method:
         """Return the replacement for `nn.Module.__call__`, which routes forward passes through the engine."""
 
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
-            if torch.compiler.is_compiling() or not self._is_outside() or not _can_be_shared(module):
+            if torch.compiler.is_compiling() or not self._should_intercept() or not _is_supported_module(module):
                 return call(module, *args, **options)
             if self.skipping is not None:
                 placeholders = self.skipping.placeholders_in((args, options))
@@ -207,10 +207,10 @@ class Hooks:
                 if scope.has_trained_part(module):  # this hook intercepts the trained submodule instead
                     return call(module, *args, **options)
                 return self._call_privately(scope, call, module, args, options)
-            if (work := self._work(module, args, options)) is None:
+            if (work := self._prepare_call(module, args, options)) is None:
                 return call(module, *args, **options)
             with self._admission.inside(module):
-                return self._carry_out(work)
+                return self._run_call(work)
 
         return __call__
 
@@ -221,14 +221,14 @@ class Hooks:
         exchanges = self.parts[0]
         leaves = tree_leaves((args, options))
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
-            args, options = tree_map_only(LazyResult, LazyResult.whole, (args, options))
+            args, options = tree_map_only(LazyResult, LazyResult.materialize, (args, options))
         exchanges.drift.see_whole_call()
         with exchanges.inside("script"):
             result = call(module, *args, **options)
             scope.record_results(leaves, tree_leaves(result))
         return result
 
-    def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
+    def _prepare_call(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
         """Find the call signature of a forward pass, and run its shardability check if one is due.
 
         Returns:
@@ -240,33 +240,33 @@ class Hooks:
             arguments = take_apart(given)
         leaves = [] if arguments is None else arguments.leaves
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
-            args, options = given = tree_map_only(LazyResult, LazyResult.whole, given)
+            args, options = given = tree_map_only(LazyResult, LazyResult.materialize, given)
             arguments = take_apart(given)
         is_training = torch.is_grad_enabled() and any(
             getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
         )
-        key = module.training, is_training, arguments and _pattern(arguments)
+        key = module.training, is_training, arguments and _argument_pattern(arguments)
         subclasses = _subclasses(arguments)
-        kind = self._kinds.get(id(module), {}).get((key, subclasses))
+        kind = self._signatures.get(id(module), {}).get((key, subclasses))
         if kind is None:
-            kind = self._new_kind(module, key, subclasses, is_training=is_training)
+            kind = self._new_signature(module, key, subclasses, is_training=is_training)
         if kind is None:
             return None
-        exchanges, pending, forward = self.parts
+        exchanges, pending, fast_forward = self.parts
         arguments = arguments and unwrapped(arguments)
         work = ModuleCall(
             exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
         )
         kind.costs.num_calls += 1
-        work.is_far_behind = forward.is_far_behind
+        work.is_far_behind = fast_forward.is_far_behind
         if arguments is None:
             kind.recipe = Recipe(ARGUMENTS)
         elif work.is_trial_due:
-            self._begin(work)
+            self._begin_training(work)
             work.run_due_trial(self._admission)
         return work
 
-    def _new_kind(
+    def _new_signature(
         self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
     ) -> Kind | None:
         """Register a new call signature.
@@ -283,30 +283,30 @@ class Hooks:
         """
         parameters = list((model or owner).parameters())
         is_uninitialized = any(is_lazy(each) or each.is_meta for each in parameters)
-        if is_uninitialized or len(self._kinds.get(id(owner), ())) >= MAX_KINDS:
+        if is_uninitialized or len(self._signatures.get(id(owner), ())) >= MAX_SIGNATURES:
             return None
-        exchanges, _, forward = self.parts
-        if id(owner) not in self._kinds:
+        exchanges, _, fast_forward = self.parts
+        if id(owner) not in self._signatures:
             refuse_other_parallelism(model or owner)
-            weakref.finalize(owner, self._kinds.pop, id(owner), None)
-        forward.modules.forget_dead()  # a script can create a loss module in each step
-        forward.modules.add(model or owner)
+            weakref.finalize(owner, self._signatures.pop, id(owner), None)
+        fast_forward.modules.forget_dead()  # a script can create a loss module in each step
+        fast_forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
         # The hash includes tensor subclasses only if they distinguish two signatures, because the hashes in older checkpoints lack them.
-        is_variant = any(other == key for other, _ in self._kinds.get(id(owner), ()))
+        is_variant = any(other == key for other, _ in self._signatures.get(id(owner), ()))
         number = number_of(label, [tuple(each.shape) for each in parameters], (key, subclasses) if is_variant else key)
         kind = Kind(number, label, exchanges.gain.steps)
         trained = [each for each in parameters if each.requires_grad and is_training]
         kind.is_first = not any(
-            each.costs.trained_bytes or not trained for each in self._kinds.get(id(owner), {}).values()
+            each.costs.trained_bytes or not trained for each in self._signatures.get(id(owner), {}).values()
         )
         kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
         kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
-        self._kinds.setdefault(id(owner), {})[key, subclasses] = kind
-        exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
+        self._signatures.setdefault(id(owner), {})[key, subclasses] = kind
+        exchanges.gain.kinds = [*(each for kinds in self._signatures.values() for each in kinds.values())]
         return kind
 
-    def _begin(self, work: Work) -> None:
+    def _begin_training(self, work: Work) -> None:
         """Rendezvous with the other peers before the first training forward pass."""
         if work.is_training and not self.has_trained:
             self.has_trained = True
@@ -317,19 +317,19 @@ class Hooks:
             if not work.exchanges.is_exact:
                 work.exchanges.gain.sheet.enter("fast_forward")
 
-    def _carry_out(self, work: Work) -> Any:
+    def _run_call(self, work: Work) -> Any:
         """Give a forward pass its position in the replicated log, run it, and return its result."""
-        exchanges, pending, forward = self.parts
-        self._begin(work)
+        exchanges, pending, fast_forward = self.parts
+        self._begin_training(work)
         self._watch_compiler()
         pending.limit()
         self._is_new = work.kind.costs.num_calls <= WATCHED_CALLS
         if work.is_training:
             self._unread.before_training_call()
         position = exchanges.next_position(is_training=work.is_training)
-        if work.is_training and not forward.optimizers.all() and not exchanges.is_nested:
+        if work.is_training and not fast_forward.optimizers.all() and not exchanges.is_nested:
             self._begin_step_without_optimizer()
-        forward.before_call(position, is_between_passes=not pending)
+        fast_forward.before_call(position, is_between_passes=not pending)
         return carry_out(work, position)
 
     # Backward passes and optimizer steps
@@ -345,8 +345,8 @@ class Hooks:
 
     def _forget_steps_without_optimizer(self) -> None:
         """Count only optimizer steps. If the first forward pass runs in a closure, as in Lightning, `_before_step` misses that step."""
-        exchanges, _, forward = self.parts
-        if not forward.optimizers.all():
+        exchanges, _, fast_forward = self.parts
+        if not fast_forward.optimizers.all():
             exchanges.gain.steps = 1 if self._stepped else 0
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
@@ -356,7 +356,7 @@ class Hooks:
             Replacement arguments for `Optimizer.step`, or None to keep them.
         """
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
-            exchanges, pending, forward = self._parts
+            exchanges, pending, fast_forward = self._parts
             # Recomputing a shard needs the weights of its forward pass. If the script changes them early, all-reduce after each `backward`.
             if self._weights is not None and self._weights != self._sample_weights():
                 pending.is_eager = True
@@ -366,7 +366,7 @@ class Hooks:
             self._replays.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             self._forget_steps_without_optimizer()
-            forward.before_step(optimizer)
+            fast_forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
             if not exchanges.is_exact:
                 return self._updates.before_step(optimizer, args, options)
@@ -376,7 +376,7 @@ class Hooks:
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         """Count and time an optimizer step, and give recovery a chance to save or load the training state."""
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
-            exchanges, _, forward = self._parts
+            exchanges, _, fast_forward = self._parts
             self._updates.after_step()
             is_sharding = bool(exchanges.link.view.plan.teams)
             if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
@@ -390,7 +390,7 @@ class Hooks:
             self._num_passes = 0
             exchanges.gain.step()
             with exchanges.gain.sheet.on("sharing"):
-                forward.after_step(optimizer)
+                fast_forward.after_step(optimizer)
 
     def _allocate_gradients(self) -> None:
         """Replace the placeholder gradients of a fast-forward with real tensors."""
@@ -412,21 +412,21 @@ class Hooks:
         Several optimizers share one training step until one of them steps again. An optimizer that first appears later starts a new
         training phase.
         """
-        exchanges, _, forward = self.parts
+        exchanges, _, fast_forward = self.parts
         steps = exchanges.gain.steps
         if optimizer in self._stepped:
             return self._stepped[optimizer] == steps
-        is_later = steps > 1 or len(forward.optimizers.all()) > MAX_OPTIMIZERS
+        is_later = steps > 1 or len(fast_forward.optimizers.all()) > MAX_OPTIMIZERS
         return not steps or (is_later and self._num_passes > 0)
 
     @contextmanager
-    def _timed_pass(self, loss: Any) -> Iterator[None]:
+    def _timed_backward(self, loss: Any) -> Iterator[None]:
         """Time a backward pass, and attribute it to the step's most expensive replicated forward pass. Sharded passes time themselves."""
-        exchanges, _, forward = self.parts
+        exchanges, _, fast_forward = self.parts
         gain = exchanges.gain
         self.has_partial_loss = self._num_passes > 0
         self._num_passes += 1
-        if self._has_pass is None and not forward.optimizers.all():
+        if self._has_pass is None and not fast_forward.optimizers.all():
             gain.steps = min(gain.steps, 1)  # the earlier calls have only built the model, as in Keras
         self._has_pass = True
         if not gain.whole_calls:
@@ -451,7 +451,7 @@ class Hooks:
             self._last_pass = stopwatch, time.monotonic() - began
         gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
 
-    def _seeing_loss(self, backward: Method) -> Method:
+    def _wrap_backward(self, backward: Method) -> Method:
         """Return the replacement for `torch.autograd.backward`, which logs the loss and times the pass."""
 
         def hooked_backward(tensors: Any, *args: Any, **options: Any) -> Any:
@@ -461,12 +461,12 @@ class Hooks:
                 self._log_loss(tensors)
             self._is_scaled = False
             # A sharded backward pass swaps `.grad` temporarily. A device's autograd thread must not run other nodes meanwhile.
-            with torch.autograd.set_multithreading_enabled(False), self._timed_pass(tensors):
+            with torch.autograd.set_multithreading_enabled(False), self._timed_backward(tensors):
                 backward(tensors, *args, **options)
             self._weights = self._sample_weights() if self._is_new else None
-            _, pending, forward = self._parts
+            _, pending, fast_forward = self._parts
             # Before the first optimizer step, it is unknown whether the script changes weights early.
-            if self._is_new and not forward.optimizers.all():
+            if self._is_new and not fast_forward.optimizers.all():
                 pending.add_up()
             return pending.after_backward()
 
@@ -483,7 +483,7 @@ class Hooks:
             exchanges = self.parts[0]
             loss = plain_alias(loss)
             self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
-            if self.has_trained and self._is_outside():
+            if self.has_trained and self._should_intercept():
                 log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
 
     def _watch_compiler(self) -> None:
@@ -504,7 +504,7 @@ class Hooks:
             pending.add_up()
             self._allocate_gradients()
 
-    def _logging(self, name: str, compute: Method) -> Method:
+    def _wrap_with_logging(self, name: str, compute: Method) -> Method:
         """Wrap a function of the gradients so that its result is logged under `name`.
 
         A fast-forwarding peer has no gradients, but scripts record the gradient norm and skip steps whose gradients overflow.
@@ -512,7 +512,12 @@ class Hooks:
 
         def compute_and_log(*args: Any, **options: Any) -> Any:
             result = compute(*args, **options)
-            if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside() or is_transformed():
+            if (
+                torch.compiler.is_compiling()
+                or not self.has_trained
+                or not self._should_intercept()
+                or is_transformed()
+            ):
                 return result
             exchanges = self.parts[0]
             log(exchanges, exchanges.next_position(), name, result, is_training=True)
@@ -520,13 +525,13 @@ class Hooks:
 
         return compute_and_log
 
-    def _seeing_scaler(self, scale: Method) -> Method:
+    def _wrap_scale(self, scale: Method) -> Method:
         """Return the replacement for `GradScaler.scale`, which tracks the scaler and logs the unscaled loss."""
 
         def hooked_scale(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
-                exchanges, pending, forward = self._parts
-                forward.scalers.add(scaler)
+                exchanges, pending, fast_forward = self._parts
+                fast_forward.scalers.add(scaler)
                 if exchanges.ratio:
                     with exchanges.inside():
                         pending.compressing.scale = scaler.get_scale()
@@ -549,7 +554,7 @@ class Hooks:
 
     # Hugging Face's Trainer
 
-    def _finding_trainer(self, make: Method) -> Method:
+    def _wrap_loader_init(self, make: Method) -> Method:
         """Return the replacement for `DataLoader.__init__`, which patches `Trainer` if the script imported it.
 
         A `Trainer` always creates a loader before it trains, so Grapevine does not need to import transformers itself.
@@ -557,26 +562,31 @@ class Hooks:
 
         def hooked_init(loader: Any, *args: Any, **options: Any) -> None:
             trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
-            if self.is_active and not self._knows_trainer and hasattr(trainer, "get_batch_samples"):
-                self._knows_trainer = True
-                self._patches.enter_context(patched(trainer, "get_batch_samples", self._dealing))
+            if self.is_active and not self._is_trainer_patched and hasattr(trainer, "get_batch_samples"):
+                self._is_trainer_patched = True
+                self._patches.enter_context(patched(trainer, "get_batch_samples", self._wrap_get_batch_samples))
             make(loader, *args, **options)
 
         hooked_init.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
         return hooked_init
 
-    def _dealing(self, read: Method) -> Method:
+    def _wrap_get_batch_samples(self, read: Method) -> Method:
         """Return the replacement for `Trainer.get_batch_samples`, which prepares to distribute the step's micro-batches."""
 
         def get_batch_samples(trainer: Any, *args: Any, **options: Any) -> Any:
             samples = read(trainer, *args, **options)
-            if self._is_outside() and is_worth_dealing(trainer) and samples[0] and "training_step" not in vars(trainer):
-                trainer.training_step = self._collecting(trainer, len(samples[0]))
+            if (
+                self._should_intercept()
+                and is_worth_dealing(trainer)
+                and samples[0]
+                and "training_step" not in vars(trainer)
+            ):
+                trainer.training_step = self._collecting_training_step(trainer, len(samples[0]))
             return samples
 
         return get_batch_samples
 
-    def _collecting(self, trainer: Any, count: int) -> Method:
+    def _collecting_training_step(self, trainer: Any, count: int) -> Method:
         """Return a `training_step` that collects `count` micro-batches. Its last call runs them all and returns their total loss."""
         step = trainer.training_step
         batches: list[tuple[Any, ...]] = []
@@ -586,16 +596,16 @@ class Hooks:
             if len(batches) < count and not trainer.accelerator.sync_gradients:
                 return torch.zeros((), device=trainer.args.device)
             del trainer.training_step
-            kind = self._kinds.get(id(trainer), {}).get(("step", ()))
+            kind = self._signatures.get(id(trainer), {}).get(("step", ()))
             if kind is None:
                 scope = join_scope()
                 if scope is None or scope.shares_call(model):
-                    kind = self._new_kind(trainer, "step", is_training=True, model=model)
-            if kind is None or not self._is_outside():
+                    kind = self._new_signature(trainer, "step", is_training=True, model=model)
+            if kind is None or not self._should_intercept():
                 return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
             exchanges, pending, _ = self.parts
             kind.costs.num_calls += 1
-            loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
+            loss: Tensor = self._run_call(TrainerStep(exchanges, pending, kind, trainer, step, batches))
             self._loss = loss.detach()
             self.has_partial_loss = False
             return loss
@@ -603,7 +613,7 @@ class Hooks:
         return training_step
 
 
-def _can_be_shared(module: nn.Module) -> bool:
+def _is_supported_module(module: nn.Module) -> bool:
     """Return whether the module has parameters on a supported device, and torch is not tracing or transforming it."""
     first = next(module.parameters(), None)
     return (
@@ -611,7 +621,7 @@ def _can_be_shared(module: nn.Module) -> bool:
     )
 
 
-def _pattern(arguments: Tree) -> tuple[object, ...]:
+def _argument_pattern(arguments: Tree) -> tuple[object, ...]:
     """Return the arguments' part of a call signature: their structure, flags, dtypes and possible batch dimensions."""
     sizes = next(
         (leaf.shape[:2] for leaf in arguments.leaves if isinstance(leaf, Tensor) and leaf.dim() and not leaf.is_nested),

@@ -27,7 +27,7 @@ from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
 from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.graphs import backward
-from grapevine.script.shared_calls.tensors.rows import take_rows
+from grapevine.script.shared_calls.tensors.rows import slice_samples
 from grapevine.system.torch_internals import (
     as_plain_tensors,
     backward_keeps_graph,
@@ -52,22 +52,22 @@ class Output(NamedTuple):
     fill: float = 0.0
 
 
-_Seeds = Sequence[tuple[Output, Tensor]]
+_GradOutputs = Sequence[tuple[Output, Tensor]]
 
 
-class _Pass:
+class _BackwardState:
     """The state of one backward pass of the script.
 
     Attributes:
         number: Autograd's id of the pass.
-        seeds: The outputs that received a gradient so far, each with that gradient.
+        grad_outputs: The outputs that received a gradient so far, each with that gradient.
         shards: All shards, if this peer had to recompute them.
         aliases: The views of the differentiable arguments and trainable parameters from which it recomputed them.
     """
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.seeds: list[tuple[Output, Tensor]] = []
+        self.grad_outputs: list[tuple[Output, Tensor]] = []
         self.shards: list[Shard] = []
         self.aliases: list[Tensor] = []
 
@@ -99,17 +99,17 @@ class DividedCall:
         self.shards = shards
         self.sources = sources
         self.pieces = pieces
-        self._pass = _Pass(-1)
+        self._pass = _BackwardState(-1)
         self.large_results: list[weakref.ref[Any]] = []
         self.was_exact = exchanges.is_exact
         self._pending = pending
-        self._rows: Division = {}
-        for rows, machine in sorted(sources.items(), key=lambda pair: pair[1]):
-            self._rows[machine] = self._rows.get(machine, 0) + len(rows)
+        self._shard_sizes: Division = {}
+        for rows, peer in sorted(sources.items(), key=lambda pair: pair[1]):
+            self._shard_sizes[peer] = self._shard_sizes.get(peer, 0) + len(rows)
 
-    def _shards_of(self, machines: Sequence[int]) -> list[range]:
+    def _shards_of(self, peers: Sequence[int]) -> list[range]:
         """Return the sample ranges that these peers computed."""
-        return [rows for rows, machine in self.sources.items() if machine in machines]
+        return [rows for rows, peer in self.sources.items() if peer in peers]
 
     def timed(self) -> AbstractContextManager[None]:
         """Return a context whose duration counts towards this forward pass."""
@@ -139,20 +139,20 @@ class DividedCall:
                     if value is not None:
                         target = part.view(each.shape)
                         if dim >= 0:
-                            target = take_rows(target, dim, rows, self.shards.size)
+                            target = slice_samples(target, dim, rows, self.shards.size)
                         target.add_(value.detach().as_subclass(Tensor).to("cpu", torch.float32))
 
         with self.timed(), self.exchanges.inside(), torch.no_grad():
             if self.sources:
-                name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._rows}"
+                name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._shard_sizes}"
                 total = self.exchanges.add_up(
                     Sum(
                         name,
                         self.kind.number,
                         Fingerprint(),
-                        self._rows,
+                        self._shard_sizes,
                         sum(sizes),
-                        lambda machines, vector: write(self._shards_of(machines), vector),
+                        lambda peers, vector: write(self._shards_of(peers), vector),
                     )
                 )
                 if self.exchanges.is_exact:
@@ -170,41 +170,45 @@ class DividedCall:
                 for part, each in zip(total.split_with_sizes(sizes), like, strict=True)
             ]
             return [
-                self.shards.in_order(part.view(each.shape), dim, self.pieces).to(each.device, each.dtype, copy=True)
+                self.shards.in_batch_order(part.view(each.shape), dim, self.pieces).to(
+                    each.device, each.dtype, copy=True
+                )
                 for part, each, dim in zip(parts, like, dims, strict=True)
             ]
 
     # The backward pass
 
     @property
-    def present(self) -> _Pass:
+    def current_pass(self) -> _BackwardState:
         """The state of the running backward pass.
 
         It is reset for each pass, because `autograd.grad` can stop before it reaches this call.
         """
         if self._pass.number != backward_pass_id():
-            self._pass = _Pass(backward_pass_id())
+            self._pass = _BackwardState(backward_pass_id())
         return self._pass
 
     def inner_gradient(self, inputs: Sequence[Tensor], output: Output, value: Tensor) -> Tensor | None:
         """Return the gradient that an output receives from the outputs computed from it, or None if the script can't observe it."""
-        present = self.present
-        if not present.seeds or (_is_ordinary() and not (value.retains_grad or has_hooks((), [value]))):
+        current_pass = self.current_pass
+        if not current_pass.grad_outputs or (
+            _is_plain_backward() and not (value.retains_grad or has_hooks((), [value]))
+        ):
             return None
         self.kind.is_whole = True
         if not self.exchanges.is_exact:
             return 0 * value
         with self.exchanges.inside("shards again"):
             with torch.enable_grad():
-                inner = [output.select(shard) for shard in self._whole(inputs, present)]
-            found = self._differentiate(present, inner, retains=True)
+                inner = [output.select(shard) for shard in self._recompute_all_shards(inputs, current_pass)]
+            found = self._differentiate(current_pass, inner, retain_graph=True)
         parts = [torch.zeros_like(like) if each is None else each for each, like in zip(found, inner, strict=True)]
         if output.dim >= 0:
-            gradient = self.shards.in_order(torch.cat(parts, output.dim), output.dim, self.pieces)
+            gradient = self.shards.in_batch_order(torch.cat(parts, output.dim), output.dim, self.pieces)
         else:
             gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.pieces)
         # This gradient now flows through the script's graph. Cancel its path inside the shards, or it would count twice.
-        present.seeds.append((output, -gradient))
+        current_pass.grad_outputs.append((output, -gradient))
         return gradient
 
     def backward(self, inputs: Sequence[Tensor]) -> list[Tensor | None]:
@@ -219,22 +223,22 @@ class DividedCall:
             The gradients of `inputs`, followed by those of the trainable parameters. The latter are usually None, and reach `.grad`
             with the next all-reduce.
         """
-        present = self.present
-        self._pass = _Pass(-1)
-        seeds = present.seeds
+        current_pass = self.current_pass
+        self._pass = _BackwardState(-1)
+        grad_outputs = current_pass.grad_outputs
         exchanges = self.exchanges
         trained = self.shards.trained
-        is_ordinary = _is_ordinary()
+        is_ordinary = _is_plain_backward()
         if not is_ordinary:
             self.kind.is_whole = True
-        if not seeds:
+        if not grad_outputs:
             return [None] * (len(inputs) + len(trained))
         # The script can register hooks after the forward pass.
         if self.kind.is_whole or not self.sources or (exchanges.is_exact and has_hooks((), trained)):
             if exchanges.is_exact:
                 with exchanges.inside("shards again"):
-                    self._whole(inputs, present)
-                    return self._differentiate(present, present.aliases, retains=False)
+                    self._recompute_all_shards(inputs, current_pass)
+                    return self._differentiate(current_pass, current_pass.aliases, retain_graph=False)
             if not is_ordinary and self.shards.has_snapshot:
                 return [0 * each for each in (*inputs, *trained)]
             if backward_reaches_all_leaves():
@@ -245,14 +249,16 @@ class DividedCall:
         found: dict[range, list[Tensor | None]] = {}
 
         def compute() -> None:
-            found.update({rows: self._back(rows, seeds, self._pending.own) for rows in own})
+            found.update({rows: self._backward_shard(rows, grad_outputs, self._pending.own) for rows in own})
 
-        def add(machine: int, gradients: Gradients) -> None:
-            for rows in self._shards_of([machine]):
-                self._back(rows, seeds, gradients)
+        def add(peer: int, gradients: Gradients) -> None:
+            for rows in self._shards_of([peer]):
+                self._backward_shard(rows, grad_outputs, gradients)
 
-        num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
-        backward_pass = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
+        num_bytes = self.shards.num_bytes + sum(grad_output.nbytes for _, grad_output in grad_outputs)
+        backward_pass = Backward(
+            self.kind, trained, self._shard_sizes, [grad_output for _, grad_output in grad_outputs], num_bytes, add
+        )
         before = exchanges.gain.sheet.read()["shards again"]
         seconds = self._pending.run(backward_pass, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
         if own:
@@ -262,54 +268,64 @@ class DividedCall:
             fraction = sum(map(len, own)) / self.shards.size
             exchanges.gain.add_shard(self.kind, fraction, max(seconds - recompute_seconds, 0.0))
         gradients = (
-            self.collect(inputs, self.shards.input_dims, lambda rows: found.get(rows) or self._back(rows, seeds, {}))
+            self.collect(
+                inputs,
+                self.shards.input_dims,
+                lambda rows: found.get(rows) or self._backward_shard(rows, grad_outputs, {}),
+            )
             if inputs
             else []
         )
         return [*(gradients or map(_expanded_zeros, inputs)), *[None] * len(trained)]
 
-    def _gradients_for(self, shard: Shard, seeds: _Seeds) -> tuple[list[Tensor], list[Tensor | None]]:
+    def _gradients_for(self, shard: Shard, grad_outputs: _GradOutputs) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return a shard's outputs, and its share of their full-batch gradients."""
         gradients: list[Tensor | None] = []
-        for output, seed in seeds:
+        for output, grad_output in grad_outputs:
             weight = output.weights.get(shard.rows, 1.0)
             if output.dim >= 0:
-                gradients.append(self.shards.part_of(seed, output.dim, shard.rows))
+                gradients.append(self.shards.slice_of(grad_output, output.dim, shard.rows))
             else:
-                gradients.append(seed * weight if weight else None)
+                gradients.append(grad_output * weight if weight else None)
         with torch.enable_grad():
-            return [output.select(shard) for output, _ in seeds], gradients
+            return [output.select(shard) for output, _ in grad_outputs], gradients
 
-    def _back(self, rows: range, seeds: _Seeds, gradients: Gradients) -> list[Tensor | None]:
+    def _backward_shard(self, rows: range, grad_outputs: _GradOutputs, gradients: Gradients) -> list[Tensor | None]:
         """Backpropagate through one shard. Accumulate its parameter gradients in `gradients`, and return its input gradients."""
         shard = self.shards.take(rows)
         with captured(self.shards.trained, gradients):
-            backward(*self._gradients_for(shard, seeds))
+            backward(*self._gradients_for(shard, grad_outputs))
         return [each.grad for each in shard.inputs]
 
-    def _whole(self, inputs: Sequence[Tensor], present: _Pass) -> list[Shard]:
+    def _recompute_all_shards(self, inputs: Sequence[Tensor], current_pass: _BackwardState) -> list[Shard]:
         """Recompute all shards on this peer, so that the gradients need no all-reduce and can be differentiated again."""
-        if not present.shards:
+        if not current_pass.shards:
             with torch.enable_grad():
                 # The gradients of these aliases contain only the paths through this call.
-                present.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
-                present.shards = [self.shards.compute(rows, present.aliases) for rows in self.pieces]
-        return present.shards
+                current_pass.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
+                current_pass.shards = [self.shards.compute(rows, current_pass.aliases) for rows in self.pieces]
+        return current_pass.shards
 
-    def _differentiate(self, present: _Pass, wanted: Sequence[Tensor], *, retains: bool) -> list[Tensor | None]:
-        """Return the gradients of the `wanted` tensors in the graphs that `_whole` built."""
+    def _differentiate(
+        self, current_pass: _BackwardState, wanted: Sequence[Tensor], *, retain_graph: bool
+    ) -> list[Tensor | None]:
+        """Return the gradients of the `wanted` tensors in the graphs that `_recompute_all_shards` built."""
         results: list[Tensor] = []
         gradients: list[Tensor] = []
-        creates = torch.is_grad_enabled()
-        for shard in present.shards:
-            for result, gradient in zip(*self._gradients_for(shard, present.seeds), strict=True):
+        create_graph = torch.is_grad_enabled()
+        for shard in current_pass.shards:
+            for result, gradient in zip(*self._gradients_for(shard, current_pass.grad_outputs), strict=True):
                 if gradient is not None and result.requires_grad:
                     results.append(result)
                     gradients.append(gradient)
         if not results:
             return [None] * len(wanted)
         with as_plain_tensors():  # a subclass of the results would pass its type on to the gradients
-            return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
+            return [
+                *torch.autograd.grad(
+                    results, wanted, gradients, retain_graph or create_graph, create_graph, allow_unused=True
+                )
+            ]
 
     # The script's autograd graph
 
@@ -326,7 +342,7 @@ class DividedCall:
         if not self.shards.has_snapshot:  # an edge per parameter would dominate the time of a fast-forwarded step
             parameters = parameters[:1]
             self._pending.placeholders.is_used = True
-        return [_Call.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
+        return [_CallNode.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
 
     def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
         """Return a full-batch output as a tensor in the script's graph.
@@ -338,21 +354,21 @@ class DividedCall:
         """
         if not tokens or not torch.is_grad_enabled() or not value.is_floating_point():
             return value
-        return _Result.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
+        return _OutputNode.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
 
     def token_of(self, token: Sequence[Tensor], output: Output, value: Tensor) -> list[Tensor]:
         """Return a token that links an output to the outputs computed from it, or an empty list if it needs no gradient."""
         if not (token and value.requires_grad):
             return []
         with torch.enable_grad():
-            return [_Inner.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
+            return [_DependencyNode.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
 
 
 def _expanded_zeros(like: Tensor) -> Tensor:
     return like.new_zeros(()).expand(like.shape)
 
 
-def _is_ordinary() -> bool:
+def _is_plain_backward() -> bool:
     """Return whether the current backward pass is a plain `backward()`, without `inputs` or `create_graph`."""
     return backward_reaches_all_leaves() and not torch.is_grad_enabled()
 
@@ -369,7 +385,7 @@ def _call_of(context: Any) -> DividedCall:
     return call
 
 
-class _Call(torch.autograd.Function):
+class _CallNode(torch.autograd.Function):
     """The autograd node of the forward pass itself. It runs after all outputs received their gradients."""
 
     @staticmethod
@@ -394,8 +410,8 @@ class _Call(torch.autograd.Function):
         return None, None, *gradients[:num_edges]
 
 
-class _Result(torch.autograd.Function):
-    """The autograd node of one output. It stores the incoming gradient for `_Call`."""
+class _OutputNode(torch.autograd.Function):
+    """The autograd node of one output. It stores the incoming gradient for `_CallNode`."""
 
     @staticmethod
     def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
@@ -411,11 +427,11 @@ class _Result(torch.autograd.Function):
         if context.call is None:
             context.output = None
         if gradient is not None:
-            call.present.seeds.append((output, gradient))
+            call.current_pass.grad_outputs.append((output, gradient))
         return None, None, None, *[torch.zeros((), device="cpu")] * (len(context.needs_input_grad) - 3)
 
 
-class _Inner(torch.autograd.Function):
+class _DependencyNode(torch.autograd.Function):
     """The autograd node between an output and the outputs computed from it. Its backward pass runs after all of theirs."""
 
     @staticmethod

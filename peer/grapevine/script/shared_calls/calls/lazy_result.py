@@ -30,7 +30,7 @@ from grapevine.system.torch_internals import (
 
 T: Final[Any] = Tensor
 #: These functions read only a tensor's metadata.
-FACTS: Final = {
+METADATA_FUNCTIONS: Final = {
     *(T.size, T.dim, T.numel, T.__len__, T.is_floating_point, T.element_size, T.__hash__, T.is_contiguous),
     *(
         getattr(T, name).__get__
@@ -52,7 +52,7 @@ FACTS: Final = {
 #: These functions can run on any shard.
 ELEMENTWISE: Final = {T.float, T.contiguous, T.detach, T.to, T.mul, T.div, T.__mul__, T.__rmul__, T.__truediv__}
 #: These functions can run on a shard unless their arguments name the batch dimension.
-ALONG: Final = {
+DIMENSION_FUNCTIONS: Final = {
     T.transpose,
     T.argmax,
     torch.argmax,
@@ -66,7 +66,7 @@ ALONG: Final = {
 }
 RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 #: All other attributes of a `LazyResult` belong to the script.
-OWN_ATTRIBUTES: Final = {"call", "output", "tokens", "_plain", "_kept", "_whole", "_gathered", "_origin"}
+OWN_ATTRIBUTES: Final = {"call", "output", "tokens", "_plain", "_kept", "_materialized", "_gathered", "_origin"}
 #: A tensor derived from a lazy output is gathered immediately if it has at most this many bytes.
 SMALL_BYTES: Final = 1 << 17
 OLD_WEIGHTS: Final = (
@@ -108,7 +108,7 @@ class LazyResult(Tensor):
     tokens: list[Tensor]
     _plain: Tensor  # the placeholder in the autograd graph, which receives the values when they are gathered
     _kept: Mapping[range, Shard]  # the shards that this peer computed
-    _whole: Tensor | None  # the ordinary tensor that replaces this one
+    _materialized: Tensor | None  # the ordinary tensor that replaces this one
     _gathered: Tensor | None  # its values, without a graph
     _origin: tuple[LazyResult, Callable[[Tensor], Tensor]] | None  # for a view: its base and the view function
 
@@ -135,15 +135,15 @@ class LazyResult(Tensor):
         with as_plain_tensors():
             plain = torch.empty_strided(like.shape, [0] * like.dim(), dtype=like.dtype, device=device)
             plain = call.attach(tokens, output, plain)
-            later: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty  # type: ignore[no-untyped-call]
-        later.call = call
-        later.output = output
-        later._plain = plain
-        later.tokens = [*tokens[:1], *call.token_of(tokens, output, plain)]
-        later._kept = dict(call.shards.kept) if parent is None else parent._kept
-        call.large_results.append(weakref.ref(later))
-        later._whole = later._gathered = later._origin = None
-        return later  # type: ignore[no-any-return]
+            lazy: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty  # type: ignore[no-untyped-call]
+        lazy.call = call
+        lazy.output = output
+        lazy._plain = plain
+        lazy.tokens = [*tokens[:1], *call.token_of(tokens, output, plain)]
+        lazy._kept = dict(call.shards.kept) if parent is None else parent._kept
+        call.large_results.append(weakref.ref(lazy))
+        lazy._materialized = lazy._gathered = lazy._origin = None
+        return lazy  # type: ignore[no-any-return]
 
     def whole_values(self) -> Tensor:
         """Gather the values if necessary, and return them without an autograd graph."""
@@ -171,27 +171,29 @@ class LazyResult(Tensor):
         self.call.exchanges.has_zeros = True
         return empty.new_full(empty.shape, output.fill) if output.fill else _zeros_like(empty)
 
-    def whole(self) -> Tensor:
+    def materialize(self) -> Tensor:
         """Gather the values, and return an ordinary tensor that replaces this one from now on."""
-        if self._whole is None:
+        if self._materialized is None:
             with torch.inference_mode(self._plain.is_inference()), torch.set_grad_enabled(self.requires_grad):
                 if self._origin is not None and self._origin[0].is_gathered:
-                    self._whole = self._origin[1](self._origin[0].whole())
+                    self._materialized = self._origin[1](self._origin[0].materialize())
                 else:
                     self._plain.data = self.whole_values()
-                    self._whole = self._plain
-        vars(self._whole).update({name: value for name, value in vars(self).items() if name not in OWN_ATTRIBUTES})
-        return self._whole
+                    self._materialized = self._plain
+        vars(self._materialized).update(
+            {name: value for name, value in vars(self).items() if name not in OWN_ATTRIBUTES}
+        )
+        return self._materialized
 
     @property
     def is_gathered(self) -> bool:
-        return self._whole is not None or (self._origin is not None and self._origin[0].is_gathered)
+        return self._materialized is not None or (self._origin is not None and self._origin[0].is_gathered)
 
     def _before_change(self) -> None:
         """Gather the base of a view before an in-place operation, so that the change reaches the base too."""
-        if self._origin is not None and self._whole is None:
+        if self._origin is not None and self._materialized is None:
             self._origin[0]._before_change()
-            self._origin[0].whole()
+            self._origin[0].materialize()
 
     def _apply(
         self,
@@ -231,9 +233,9 @@ class LazyResult(Tensor):
         shares_memory = is_view(like)
         if like.nbytes <= SMALL_BYTES and not shares_memory:
             return self.call.attach(tokens, output, self._gather(output, like, self.device))
-        later = LazyResult.make(self.call, tokens, output, like, self.device, self)
-        later._origin = (self, function) if shares_memory else None
-        return later
+        lazy = LazyResult.make(self.call, tokens, output, like, self.device, self)
+        lazy._origin = (self, function) if shares_memory else None
+        return lazy
 
     def _cross_entropy(self, target: Tensor, options: dict[str, Any]) -> Tensor:
         """Compute `F.cross_entropy` on each shard, and gather only the losses."""
@@ -249,14 +251,14 @@ class LazyResult(Tensor):
             if key not in shard.derived:
                 with precision.restored():
                     shard.derived[key] = F.cross_entropy(
-                        select(shard), shards.part_of(target, 0, shard.rows), **options
+                        select(shard), shards.slice_of(target, 0, shard.rows), **options
                     )
             return shard.derived[key]
 
-        is_each = options["reduction"] == "none"
+        is_unreduced = options["reduction"] == "none"
         dtype = torch.float32 if precision.casts else self.dtype
-        output = Output(apply, 0 if is_each else -1)
-        like = torch.empty(target.shape if is_each else (), dtype=dtype, device="meta")
+        output = Output(apply, 0 if is_unreduced else -1)
+        like = torch.empty(target.shape if is_unreduced else (), dtype=dtype, device="meta")
         loss = self.call.attach(self.tokens, output, self._gather(output, like, self.device))
         return loss / (target != options["ignore_index"]).sum() if is_mean else loss
 
@@ -283,12 +285,12 @@ class LazyResult(Tensor):
         dims = [each % self.dim() for each in rest if type(each) is int]
         index = args[0] if function is T.__getitem__ and isinstance(args[0], tuple) and args[0] else (0,)
         keeps_rows = index[0] == slice(None) or (index[0] is Ellipsis and len(index) <= self.dim())
-        is_simple = keeps_rows and all(isinstance(each, int | slice) or each is Ellipsis for each in index)
+        is_per_sample_index = keeps_rows and all(isinstance(each, int | slice) or each is Ellipsis for each in index)
         # `F.softmax` and `F.log_softmax` also pass `_stacklevel`, which is not a dimension.
         used_dims = dims[:1] if function in (F.softmax, F.log_softmax) else dims
-        is_within_sample = function in ALONG and bool(used_dims) and 0 not in used_dims
+        is_within_sample = function in DIMENSION_FUNCTIONS and bool(used_dims) and 0 not in used_dims
         # Autocast changes the result dtype of such a function, but not on the meta device.
-        if function in ELEMENTWISE or is_simple or (is_within_sample and not Precision(self.device).casts):
+        if function in ELEMENTWISE or is_per_sample_index or (is_within_sample and not Precision(self.device).casts):
             # The script may sample from a softmax, so its placeholder must be a valid distribution.
             fill = 1 / self.shape[dims[0]] if function in (T.softmax, F.softmax) else 0.0
             return self._apply(lambda each: function(each, *args, **options), fill=fill)
@@ -300,7 +302,7 @@ class LazyResult(Tensor):
         """Run a function on the shards if possible. Otherwise gather its lazy arguments first."""
         options = options or {}
         first = args[0] if args else None
-        if function in FACTS:
+        if function in METADATA_FUNCTIONS:
             with as_plain_tensors():
                 return function(*args, **options)
         if isinstance(first, LazyResult):
@@ -314,7 +316,7 @@ class LazyResult(Tensor):
                 first._before_change()
         # Another subclass among the arguments must still handle the function, unless the lazy results are out of reach.
         has_subclass = len(types) > 1 and any(isinstance(each, LazyResult) for each in tree_leaves((args, options)))
-        args, options = tree_map_only(LazyResult, LazyResult.whole, (args, options))
+        args, options = tree_map_only(LazyResult, LazyResult.materialize, (args, options))
         with nullcontext() if has_subclass else as_plain_tensors():
             return function(*args, **options)
 

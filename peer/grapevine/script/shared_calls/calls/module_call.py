@@ -16,7 +16,14 @@ from grapevine.protocols.shared_calls.messages import Entry, split
 from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.calls.divided import DividedCall, Output
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
-from grapevine.script.shared_calls.calls.replays import Chance, Drawn, Replays, advance, seed_from_generator, state_of
+from grapevine.script.shared_calls.calls.replays import (
+    Chance,
+    Drawn,
+    Replays,
+    advance,
+    rng_state_hash,
+    seed_from_generator,
+)
 from grapevine.script.shared_calls.calls.shards import Shard, Shards
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
 from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, size_of
@@ -59,7 +66,7 @@ from grapevine.training.devices import synchronize
 AGREEMENT: Final = 1e-9
 #: The shardability check is repeated if the batch grows by more than this factor.
 GROWTH: Final = 1.25
-FAILED: Final = (
+RECHECK_FAILED: Final = (
     "warning: the forward pass of {} is replicated from now on, because {}. "
     "Since step {}, the result may differ from that of a single machine"
 )
@@ -110,12 +117,12 @@ class ModuleCall(Work):
         self._unread = unread
         self._replays = replays
         self._device = next(module.parameters()).device
-        self._is_tried = self.is_far_behind = False
+        self._is_checked = self.is_far_behind = False
         self._shards: Shards | None = None
-        self._weights = torch.zeros(0)  # the weight of each sample in outputs that are means
-        self._find_rows()
+        self._sample_weights = torch.zeros(0)  # the weight of each sample in outputs that are means
+        self._find_batch_size()
 
-    def _find_rows(self) -> None:
+    def _find_batch_size(self) -> None:
         """Read the batch size from the arguments, if their batch dimension is known."""
         if self._arguments is not None and self.kind.recipe is not None and self.kind.recipe.cuts:
             place, dim = next(iter(self.kind.recipe.cuts.items()))
@@ -123,13 +130,13 @@ class ModuleCall(Work):
 
     @property
     def num_samples(self) -> int:
-        if self._recipe.cuts:
+        if self._spec.cuts:
             return self.rows
         given = *self._given[0], *self._given[1].values(), *self._inputs
         return next((each.size(0) for each in given if isinstance(each, Tensor) and each.dim()), 1)
 
     @property
-    def _recipe(self) -> Recipe:
+    def _spec(self) -> Recipe:
         assert self.kind.recipe is not None
         return self.kind.recipe
 
@@ -149,31 +156,31 @@ class ModuleCall(Work):
         module = self._module
         is_training = self.is_training
         if admission.is_free(kind, module, is_training=is_training):
-            self._run_trial(is_free=True)
+            self._run_check(is_free=True)
         elif self._repeats_shards or admission.admits(self.exchanges, kind, module, is_training=is_training):
-            self._run_trial()
+            self._run_check()
         else:
             kind.postpone()
 
     @property
     def _repeats_shards(self) -> bool:
         """Whether the script restored the generator to repeat a checked pass. Only a checked pass can do that, so the check can't wait."""
-        drawn = None if self.kind.draws is False else self._replays.find(self._state)
+        drawn = None if self.kind.draws is False else self._replays.find(self._rng_state)
         return drawn is not None and drawn.chance is not None
 
     def _recheck(self, first_rows: Sequence[int] = ()) -> bool:
         """Run a check that must precede the next shard, and return whether it passed."""
-        if self._must_wait:
+        if self._is_over_budget:
             return False
-        self._run_trial(first_rows)
-        return not self._recipe.obstacle
+        self._run_check(first_rows)
+        return not self._spec.obstacle
 
     @property
-    def _must_wait(self) -> bool:
+    def _is_over_budget(self) -> bool:
         """Whether the time budget for checks is overdrawn. This peer then vetoes a pass that needs one, so all peers replicate it."""
         return self.exchanges.is_exact and not (self.exchanges.budget.allows(time.monotonic()) or self._repeats_shards)
 
-    def _run_trial(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
+    def _run_check(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
         """Run a shardability check, and store its outcome in the call signature.
 
         Args:
@@ -198,23 +205,23 @@ class ModuleCall(Work):
             recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
         if recipe.obstacle != UNCLEAR:
             if recipe.obstacle and kind.untried_step is not None:
-                self.exchanges.announce(FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
+                self.exchanges.announce(RECHECK_FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
             kind.untried_step = None
         kind.learn(recipe)
         kind.was_tried_on_zeros = self.exchanges.has_zeros
         switches = None if watch is None else watch.switches(self._arguments.leaves, recipe.counters)
         kind.doubts.add_trial(costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same)
         if watch is not None:
-            kind.doubts.see(costs.num_calls, self._numbers(watch))
+            kind.doubts.see(costs.num_calls, self._watched_scalars(watch))
         if not is_same:
             self._shards = None
-        self._is_tried = True
-        self._find_rows()
+        self._is_checked = True
+        self._find_batch_size()
 
-    def _numbers(self, watch: Watch) -> dict[Hashable, object]:
+    def _watched_scalars(self, watch: Watch) -> dict[Hashable, object]:
         """Return the scalars that the model could branch on: its attributes, outer variables and scalar arguments."""
         assert self._arguments is not None
-        numbers = watch.numbers(self._recipe.counters)
+        numbers = watch.numbers(self._spec.counters)
         # Hugging Face's Trainer passes the number of tokens, which differs between batches and only scales the loss.
         num_tokens = self._given[1].get("num_items_in_batch")
         for place, leaf in enumerate(self._arguments.leaves):
@@ -224,14 +231,14 @@ class ModuleCall(Work):
                 numbers[place] = leaf
         return numbers
 
-    def _needs_trial(self, watch: Watch) -> bool:
+    def _needs_recheck(self, watch: Watch) -> bool:
         """Return whether the check must be repeated, because a flag changed, the batch grew, or a periodic check is due."""
         assert self._arguments is not None
         doubts = self.kind.doubts
         costs = self.kind.costs
-        recipe = self._recipe
+        recipe = self._spec
         doubts.see_switches(watch.switches(self._arguments.leaves, recipe.counters))
-        doubts.see(costs.num_calls, self._numbers(watch))
+        doubts.see(costs.num_calls, self._watched_scalars(watch))
         if doubts.is_urgent or self.rows > GROWTH * recipe.num_rows:
             return True
         is_due = doubts.is_due(costs.num_calls, costs.forward + costs.backward)
@@ -243,15 +250,15 @@ class ModuleCall(Work):
         Raises:
             Contradicted: If the shard is unusable, and the forward pass must be replicated.
         """
-        before = self._recipe
+        before = self._spec
         shards = self._shards
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
         if self.kind.doubts.is_urgent and shards is not None:
-            if self._must_wait:
+            if self._is_over_budget:
                 shards.watch.undo_shard()
                 raise Contradicted("")  # no obstacle, so only this call is replicated
-            self._run_trial()
-            if not self._recipe.divides_like(before) or self._recipe.counts.keys() != before.counts.keys():
+            self._run_check()
+            if not self._spec.divides_like(before) or self._spec.counts.keys() != before.counts.keys():
                 shards.watch.undo_shard()
                 raise Contradicted(RESULTS)
 
@@ -270,54 +277,54 @@ class ModuleCall(Work):
         return self.kind.inventory
 
     def wait_for_device(self) -> None:
-        if self._recipe.cuts:  # otherwise it can't be sharded, and the planner does not need its duration
+        if self._spec.cuts:  # otherwise it can't be sharded, and the planner does not need its duration
             synchronize(self._device)
 
     @property
     def is_pure(self) -> bool:
         # Activation checkpointing repeats a call without gradients, and needs the script's own generator to get the same noise.
-        return self._recipe.form is not None and (self.is_training or not self._recipe.draws) and not self._repeated
+        return self._spec.form is not None and (self.is_training or not self._spec.draws) and not self._repeated
 
     @property
     def has_parts(self) -> bool:
         is_generating = self._arguments is None and not self.is_training  # with a cache, in many short calls
-        is_divisible = self._recipe.obstacle in ("", ONE_ROW, UNCLEAR, UNCHECKED)
+        may_be_shardable = self._spec.obstacle in ("", ONE_ROW, UNCLEAR, UNCHECKED)
         needs_generator = self._repeated is not None and self._repeated.chance is None
-        return bool(own_children(self._module)) and not (is_generating or is_divisible or needs_generator)
+        return bool(own_children(self._module)) and not (is_generating or may_be_shardable or needs_generator)
 
     @cached_property
-    def _state(self) -> int:
+    def _rng_state(self) -> int:
         """A hash of the random generator's state before the forward pass."""
-        return state_of(self._device)
+        return rng_state_hash(self._device)
 
     @cached_property
     def _repeated(self) -> Drawn | None:
         """The earlier forward pass that started from the same generator state, and whose random numbers must be repeated."""
-        return None if self.kind.draws is False else self._replays.find(self._state)
+        return None if self.kind.draws is False else self._replays.find(self._rng_state)
 
     @property
-    def _chance(self) -> Chance:
+    def _seeds(self) -> Chance:
         """The random seeds of this forward pass, which are equal on all peers."""
         if self._repeated is not None and self._repeated.chance is not None:
             return self._repeated.chance
         seed = seed_from_generator() if self.kind.draws else number_of(torch.initial_seed(), self.position)
-        return Chance(seed, self.exchanges.gain.steps if self._recipe.normalizes else None)
+        return Chance(seed, self.exchanges.gain.steps if self._spec.normalizes else None)
 
-    def _has_drawn(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
+    def _record_rng_use(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
         """Record the seeds and advance the script's generator, if this forward pass uses random numbers."""
         if self.kind.draws or self._repeated:
             if not self._repeated:
-                self._replays.add(self._state, Drawn(chance, pieces))
+                self._replays.add(self._rng_state, Drawn(chance, pieces))
             advance(self._device, chance.seed)
 
-    def plain(self) -> Any:
+    def run_unchanged(self) -> Any:
         repeated = self._repeated
         if repeated is not None and repeated.chance is not None and not self.has_parts:
             return self._repeat(repeated.pieces)
-        result = self._timed() if self._is_estimated else _call(self._module, self._given)
+        result = self._run_timed() if self._is_estimated else _call(self._module, self._given)
         may_draw = not (repeated or self.has_parts or self.kind.draws is False)
-        if may_draw and state_of(self._device) != self._state:
-            self._replays.add(self._state, Drawn())
+        if may_draw and rng_state_hash(self._device) != self._rng_state:
+            self._replays.add(self._rng_state, Drawn())
         return result
 
     @property
@@ -325,7 +332,7 @@ class ModuleCall(Work):
         """Whether to time this pass, because the next one requests the first check and needs an estimate of its duration."""
         return self.kind.is_unchecked and self.kind.costs.num_calls + 1 >= self.kind.due
 
-    def _timed(self) -> Any:
+    def _run_timed(self) -> Any:
         """Run the forward pass unchanged, and record its duration."""
         synchronize(self._device)
         began = time.monotonic()
@@ -337,23 +344,23 @@ class ModuleCall(Work):
     def _repeat(self, pieces: Sequence[range]) -> Any:
         """Compute all shards of an earlier forward pass on this peer, so that each sample gets the same random numbers again."""
         result = MISSING
-        if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._recipe.obstacle and self.prepare():
+        if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._spec.obstacle and self.prepare():
             with suppress(Contradicted):
                 result = self._assemble([self.shard(rows)[0] for rows in pieces], pieces, {})
-        return self._seeded() if result is MISSING else result
+        return self._run_seeded() if result is MISSING else result
 
-    def _seeded(self) -> Any:
+    def _run_seeded(self) -> Any:
         """Compute the full batch with a private random seed, so that a peer that skips this pass keeps the same generator state."""
-        chance = self._chance
+        chance = self._seeds
         first = next_node_number()
         with own_random(self._device, number_of(chance.seed, 0)):
             result = _call(self._module, self._given)
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": next_node_number() - first})
-        self._has_drawn(chance)
+        self._record_rng_use(chance)
         return result
 
-    def whole(self) -> tuple[Any, bytes]:
-        result = self._seeded() if self.is_training else _call(self._module, self._given)
+    def run_replicated(self) -> tuple[Any, bytes]:
+        result = self._run_seeded() if self.is_training else _call(self._module, self._given)
         assert self._arguments is not None
         try:
             tree = take_apart(result, objects=True)
@@ -361,17 +368,17 @@ class ModuleCall(Work):
         except Opaque:
             return result, pack([], False)
         tensors = tensors_of(tree)
-        chosen = self._travelling(form, [each.nbytes for each in tensors])
+        chosen = self._select_eager_outputs(form, [each.nbytes for each in tensors])
         if not self.kind.costs.num_shared:
             self.kind.costs.result_bytes = float(
                 sum(each.nbytes for each, travels in zip(tensors, chosen, strict=True) if travels)
             )
-        is_usual = self._recipe.form is not None and form.matches(self._recipe.form)
+        is_usual = self._spec.form is not None and form.matches(self._spec.form)
         return result, pack(
             [describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)], is_usual
         )
 
-    def _travelling(self, form: Form, sizes: Sequence[int]) -> list[bool]:
+    def _select_eager_outputs(self, form: Form, sizes: Sequence[int]) -> list[bool]:
         """Return for each output whether it is small enough to be sent immediately."""
         in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
         return travelling(sizes, in_objects, is_training=self.is_training)
@@ -386,9 +393,9 @@ class ModuleCall(Work):
                 self._module,
                 self._inventory,
                 self._arguments,
-                self._recipe,
+                self._spec,
                 self.rows,
-                self._chance,
+                self._seeds,
                 self.exchanges.gain,
                 has_snapshot=not self.is_far_behind,
             )
@@ -404,12 +411,12 @@ class ModuleCall(Work):
             return False
         if (shards := self._make_shards()) is None:
             return False
-        may_need_check = not (self._is_tried or self.is_far_behind)
-        if may_need_check and self._needs_trial(shards.watch) and not self._recheck():
+        may_need_check = not (self._is_checked or self.is_far_behind)
+        if may_need_check and self._needs_recheck(shards.watch) and not self._recheck():
             return False
-        if "mean" in self._recipe.joins and not self._find_sample_weights(self._arguments.leaves):
+        if "mean" in self._spec.joins and not self._find_sample_weights(self._arguments.leaves):
             return False
-        return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
+        return bool(self._spec.num_rows) and self.rows == shards.size and self._make_shards() is not None
 
     def _find_sample_weights(self, leaves: list[Any]) -> bool:
         """Determine the weight of each sample in a mean, such as its share of the tokens, and return whether that succeeded.
@@ -417,12 +424,12 @@ class ModuleCall(Work):
         If the candidate counting rules disagree on this batch, one more check tries to tell them apart.
         """
         for is_last in (False, True):
-            self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
+            self._sample_weights, disagreement = counts.weights_of(self._spec.counts, leaves, self._spec.cuts)
             if float(disagreement.max()) <= AGREEMENT:
                 break
             if is_last:  # otherwise every forward pass would trigger a check
                 self.kind.refuse(MEANS)
-            if is_last or not self._weights.any():
+            if is_last or not self._sample_weights.any():
                 return False
             order = disagreement.argsort(stable=True).tolist()
             if not self._recheck([order[-1], order[0], order[-2]]):
@@ -430,10 +437,10 @@ class ModuleCall(Work):
         return True
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
-        recipe = self._recipe
+        recipe = self._spec
         assert self._shards is not None
         assert recipe.form is not None
-        shard = self._shards.first(rows)
+        shard = self._shards.compute_and_keep(rows)
         fraction = len(rows) / self.rows
         self._check_graph(shard)
         pairs = list(zip(shard.results, recipe.joins, strict=True))
@@ -444,9 +451,9 @@ class ModuleCall(Work):
         sizes = [
             result.nbytes // len(rows) * self.rows if isinstance(join, int) else result.nbytes for result, join in pairs
         ]
-        share = float(self._shards.part_of(self._weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
+        share = float(self._shards.slice_of(self._sample_weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
         results = []
-        for (result, join), travels in zip(pairs, self._travelling(recipe.form, sizes), strict=True):
+        for (result, join), travels in zip(pairs, self._select_eager_outputs(recipe.form, sizes), strict=True):
             fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
             if not (travels or fits_float32) or result.is_complex():
                 raise Contradicted("it has large results that float32 can't hold")
@@ -486,9 +493,9 @@ class ModuleCall(Work):
         Returns:
             The module's result, or `MISSING` if the outputs are invalid, incomplete or inconsistent.
         """
-        form = self._recipe.form
+        form = self._spec.form
         is_exact = self.exchanges.is_exact
-        is_divided = bool(sources) or len(all_rows) > 1
+        is_sharded = bool(sources) or len(all_rows) > 1
         try:
             unpacked = [unpack(each) for each in data]
         except ValueError:
@@ -501,10 +508,10 @@ class ModuleCall(Work):
         shards = self._make_shards()
         if shards is None:
             return MISSING
-        if self.is_far_behind and is_divided:  # drop the running statistics, which arrive later with the model state
+        if self.is_far_behind and is_sharded:  # drop the running statistics, which arrive later with the model state
             unpacked = [(results[: len(form.places)], extra) for results, extra in unpacked]
         count = len(form.places)
-        if is_divided and not self.is_far_behind and shards.statistics:
+        if is_sharded and not self.is_far_behind and shards.statistics:
             count += 1  # the running statistics follow the outputs, as one vector
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
@@ -513,31 +520,31 @@ class ModuleCall(Work):
             if is_exact:
                 return MISSING
             self.exchanges.has_zeros = True
-        if not all(_fit(column, all_rows) for column in columns):
+        if not all(_can_merge(column, all_rows) for column in columns):
             self.kind.refuse(RESULTS)
             return MISSING
         match unpacked[0][1]:
             case [int(shuffle)]:
                 shards.chance = shards.chance._replace(shuffle=shuffle % (1 << 63))
-            case _ if is_divided:
+            case _ if is_sharded:
                 shards.chance = shards.chance._replace(shuffle=None)
-        if sources and self.kind.untried_step is None and not self._is_tried:
+        if sources and self.kind.untried_step is None and not self._is_checked:
             self.kind.untried_step = self.exchanges.gain.steps + 1
-        self._has_drawn(shards.chance, all_rows)
+        self._record_rng_use(shards.chance, all_rows)
         shards.kept = {rows: shard for rows, shard in shards.kept.items() if sources.get(rows) == self.exchanges.slot}
         call = DividedCall(self.exchanges, self._pending, self.kind, shards, sources, all_rows)
         if count > len(form.places):
-            vector = upload(_join(columns.pop()), shards.device)
+            vector = upload(_merge(columns.pop()), shards.device)
             values = vector.split_with_sizes([each.numel() for each in shards.statistics])
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
         assert self._arguments is not None
         tensors = [  # a `LazyResult` can't take on a tensor subclass, so gather such outputs now
-            each.whole() if isinstance(each, LazyResult) and not form.is_plain(number) else each
-            for number, each in enumerate(self._results(call, columns))
+            each.materialize() if isinstance(each, LazyResult) and not form.is_plain(number) else each
+            for number, each in enumerate(self._attach_outputs(call, columns))
         ]
         result = form.build(tensors, self._arguments)
-        if not self._recipe.fills:
+        if not self._spec.fills:
             return result
         filled = self._given[0][0]
         for key in filled.keys() - result.keys():
@@ -545,9 +552,9 @@ class ModuleCall(Work):
         filled.update(result)
         return filled
 
-    def _results(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
+    def _attach_outputs(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
         """Return the full-batch outputs as tensors in the script's graph. `columns[i][j]` is output i of shard j."""
-        recipe = self._recipe
+        recipe = self._spec
         results: dict[int, Tensor] = {}
         tokens: dict[int, list[Tensor]] = {}
         token = call.token([each for each in self._inputs if each.requires_grad])
@@ -563,16 +570,16 @@ class ModuleCall(Work):
             weights = {rows: each.weight for rows, each in zip(call.pieces, column, strict=True)}
             output = Output(partial(_result_of, number), first.dim, weights)
             if first.travels:
-                value = upload(call.shards.in_order(_join(column), first.dim, call.pieces), device)
+                value = upload(call.shards.in_batch_order(_merge(column), first.dim, call.pieces), device)
                 results[number] = call.attach(before, output, value)
                 tokens[number] = call.token_of(token, output, results[number]) if number in earlier else []
             else:
                 self._unread.add(call)
                 if self.is_far_behind and len(column) == 1 and not first.shape[0] % self.rows:
                     output = output._replace(dim=0)  # so that computing the loss allocates no full-size zeros
-                like = torch.empty(_shape(column), dtype=first.dtype, device="meta")
-                results[number] = later = LazyResult.make(call, before, output, like, device)
-                tokens[number] = later.tokens[1:]
+                like = torch.empty(_merged_shape(column), dtype=first.dtype, device="meta")
+                results[number] = lazy = LazyResult.make(call, before, output, like, device)
+                tokens[number] = lazy.tokens[1:]
         return [results[recipe.twins.get(number, number)] for number in range(len(columns))]
 
 
@@ -580,7 +587,7 @@ def _result_of(number: int, shard: Shard) -> Tensor:
     return shard.results[number]
 
 
-def _shape(column: Sequence[Packed]) -> list[int]:
+def _merged_shape(column: Sequence[Packed]) -> list[int]:
     """Return the full-batch shape of an output, given its value in each shard."""
     shape = list(column[0].shape)
     dim = column[0].dim
@@ -589,7 +596,7 @@ def _shape(column: Sequence[Packed]) -> list[int]:
     return shape
 
 
-def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
+def _can_merge(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
     """Return whether the shards' versions of one output are consistent, so that they can be merged."""
     first = column[0]
     dim = column[0].dim
@@ -609,12 +616,12 @@ def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
     return True
 
 
-def _join(column: Sequence[Packed]) -> Tensor:
+def _merge(column: Sequence[Packed]) -> Tensor:
     """Merge the shards' versions of one output. Return zeros if the log no longer has their values."""
     first = column[0]
     values = [each.value for each in column if each.value is not None]
     if len(values) < len(column):
-        return torch.zeros(_shape(column), dtype=first.dtype, device="cpu")
+        return torch.zeros(_merged_shape(column), dtype=first.dtype, device="cpu")
     if first.dim != ADDED:
         return torch.cat(values, first.dim) if first.dim >= 0 else values[0].clone()
     total = torch.zeros(first.shape, dtype=torch.float64, device="cpu")

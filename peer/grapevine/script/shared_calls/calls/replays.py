@@ -51,7 +51,7 @@ def seed_from_generator() -> int:
     return crc32(torch.get_rng_state().numpy().data)
 
 
-def state_of(device: torch.device) -> int:
+def rng_state_hash(device: torch.device) -> int:
     """Return a number that identifies the state of the generator of a device."""
     return hash((generator_state(device) if is_accelerator(device) else torch.get_rng_state()).numpy().tobytes())
 

@@ -17,7 +17,7 @@ from grapevine.script.shared_calls.tensors.call_context import Precision, own_ra
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.shared_calls.tensors.graphs import twins_of
 from grapevine.script.shared_calls.tensors.inventory import Inventory
-from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, take_rows
+from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, slice_samples
 from grapevine.script.shared_calls.tensors.trees import (
     Form,
     Opaque,
@@ -31,7 +31,7 @@ from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import call_module, next_node_number, version_of, with_torch_function
 
-STALE: Final = (
+WEIGHTS_CHANGED: Final = (
     "this peer must recompute a shard, but the script changed the weights after the forward pass; read the model's outputs and "
     "gradients before you change the weights, or use --split loader"
 )
@@ -88,7 +88,7 @@ class Shards:
         has_snapshot: bool,
     ) -> None:
         self.size = size
-        self._gain = gain
+        self._profiler = gain
         self.layers = [module, *inventory.submodules]
         self.parameters = inventory.parameters
         self.records = torch.is_grad_enabled()
@@ -97,9 +97,9 @@ class Shards:
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
         self._module = module
-        self._recipe = recipe
+        self._spec = recipe
         self.chance = chance
-        self._places = [
+        self._differentiable_indices = [
             place
             for place, leaf in enumerate(arguments.leaves)
             if self.records and getattr(leaf, "requires_grad", False)
@@ -130,27 +130,27 @@ class Shards:
         order = torch.randperm(self.size, generator=torch.Generator().manual_seed(self.chance.shuffle), device="cpu")
         return order[rows.start : rows.stop].sort().values
 
-    def part_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
+    def slice_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
         """Return a shard's slice of a full-batch tensor."""
-        return take_rows(whole, dim, self.numbers_of(rows), self.size)
+        return slice_samples(whole, dim, self.numbers_of(rows), self.size)
 
-    def in_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
+    def in_batch_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
         """Restore the batch order of concatenated shard outputs."""
         if self.chance.shuffle is None or len(pieces) < 2 or dim < 0:
             return joined
         numbers = torch.cat([torch.as_tensor(self.numbers_of(rows), device="cpu") for rows in pieces])
-        return take_rows(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
+        return slice_samples(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
 
     @property
     def input_dims(self) -> list[int]:
         """The batch dimension of each differentiable argument, or -1 if it has none."""
-        return [self._recipe.cuts.get(place, -1) for place in self._places]
+        return [self._spec.cuts.get(place, -1) for place in self._differentiable_indices]
 
     @property
     def num_bytes(self) -> int:
         return sum(each.nbytes for each in tensors_of(self._arguments))
 
-    def first(self, rows: range) -> Shard:
+    def compute_and_keep(self, rows: range) -> Shard:
         """Compute a shard during the script's forward pass, and keep it for the backward pass.
 
         Raises:
@@ -183,21 +183,21 @@ class Shards:
         """
         versions = zip(self._watched, _versions(self._watched), self._versions, strict=True)
         if any(now != before and each not in self.old_weights for each, now, before in versions):
-            raise ClusterError(STALE, ExitCode.INCOMPLETE)
+            raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
         # The script may have called `eval` or `requires_grad_` since then.
         now = Watch(self.layers, self.statistics)
         pairs = zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self.watch.restore(only_modules=True)
-        present = {each: each.data for each in self.old_weights}
+        current_weights = {each: each.data for each in self.old_weights}
         try:
-            _toggle(toggled)
+            _toggle_requires_grad(toggled)
             _set_data(self.old_weights)
-            with self._gain.computing_again(len(rows)):
+            with self._profiler.computing_again(len(rows)):
                 return self._run(rows, aliases, None)
         finally:
-            _set_data(present)
-            _toggle(toggled)
+            _set_data(current_weights)
+            _toggle_requires_grad(toggled)
             now.restore(only_modules=True)
 
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
@@ -208,12 +208,12 @@ class Shards:
             # The backward pass of a tensor subclass turns `__torch_function__` off, but the call had it on.
             with self._precision.restored(), own_random(self.device, seed), with_torch_function():
                 leaves = list(self._arguments.leaves)
-                for place, alias in zip(self._places, aliases or (), strict=False):
+                for place, alias in zip(self._differentiable_indices, aliases or (), strict=False):
                     leaves[place] = alias
                 if len(rows) != self.size:
-                    leaves = cut_rows(leaves, self._recipe.cuts, self.numbers_of(rows))
+                    leaves = cut_rows(leaves, self._spec.cuts, self.numbers_of(rows))
                 if aliases is None:
-                    for place in self._places:
+                    for place in self._differentiable_indices:
                         leaves[place] = leaves[place].detach().requires_grad_()
                 arguments = self._arguments.build(leaves)
                 given = take_apart(arguments)
@@ -232,13 +232,13 @@ class Shards:
         if watch is not None:
             if watch.has_changed():
                 raise Contradicted(KEEPS)
-            has_side_effect = not is_filled(arguments, result) if self._recipe.fills else has_changed(given, arguments)
+            has_side_effect = not is_filled(arguments, result) if self._spec.fills else has_changed(given, arguments)
             if has_side_effect:
                 raise Contradicted(KEEPS)
-            has_same_structure = self._recipe.form is not None and form.matches(self._recipe.form)
-            if not has_same_structure or twins_of(tensors_of(tree)) != self._recipe.twins:
+            has_same_structure = self._spec.form is not None and form.matches(self._spec.form)
+            if not has_same_structure or twins_of(tensors_of(tree)) != self._spec.twins:
                 raise Contradicted(RESULTS)
-        shard = Shard(rows, [leaves[place] for place in self._places], tensors_of(tree), after)
+        shard = Shard(rows, [leaves[place] for place in self._differentiable_indices], tensors_of(tree), after)
         shard.keeps_all = aliases is not None
         shard.num_nodes = num_nodes
         return shard
@@ -250,7 +250,8 @@ class Shards:
             return call_module(self._module, *args, **options)
         names = {id(each): name for name, each in self._module.named_parameters()}
         replaced = {
-            names[id(each)]: alias for each, alias in zip(self.trained, aliases[len(self._places) :], strict=True)
+            names[id(each)]: alias
+            for each, alias in zip(self.trained, aliases[len(self._differentiable_indices) :], strict=True)
         }
         return torch.func.functional_call(self._module, replaced, args, options)
 
@@ -265,6 +266,6 @@ def _set_data(values: Mapping[Tensor, Tensor]) -> None:
         parameter.data = value
 
 
-def _toggle(parameters: Sequence[Tensor]) -> None:
+def _toggle_requires_grad(parameters: Sequence[Tensor]) -> None:
     for each in parameters:
         each.requires_grad_(not each.requires_grad)

@@ -31,12 +31,12 @@ from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import synchronize
 
 #: A trainer accumulates metrics in attributes whose names contain one of these words. Their changes are sent with the loss.
-FIGURES: Final = ("metric", "total_train_tokens")
+METRIC_WORDS: Final = ("metric", "total_train_tokens")
 #: With this many micro-batches per step, they are always distributed among the peers instead of being sharded one by one.
-MANY: Final = 8
+MANY_MICRO_BATCHES: Final = 8
 
 #: The first step often fills a cache, so the second one is a shardability check too.
-FIRST_TRIALS: Final = 2
+CHECKED_STEPS: Final = 2
 
 #: A change of a metric: (key path, operation, value). The operations are "add", "extend", "set" and "mirror".
 #: "mirror" sets the metric to a one-element list that holds a counter. Its value is the key path of that counter.
@@ -52,24 +52,24 @@ def tensors_in(batch: Any) -> list[Tensor]:
 def is_worth_dealing(trainer: Any) -> bool:
     """Return whether to distribute entire micro-batches, rather than shard each of them."""
     count = trainer.args.gradient_accumulation_steps
-    return bool(count >= 2 and count >= min(trainer.args.per_device_train_batch_size, MANY))
+    return bool(count >= 2 and count >= min(trainer.args.per_device_train_batch_size, MANY_MICRO_BATCHES))
 
 
-def _figures(values: Mapping[str, Any], keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+def _flatten_metrics(values: Mapping[str, Any], keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield the key path and the value of each leaf in nested dicts."""
     for key, value in values.items():
         if isinstance(value, dict):
-            yield from _figures(value, (*keys, key))
+            yield from _flatten_metrics(value, (*keys, key))
         else:
             yield (*keys, key), value
 
 
-def _is_figure(value: Any) -> bool:
+def _is_metric(value: Any) -> bool:
     """Return whether a value consists only of numbers, lists and dicts with string keys."""
     if isinstance(value, dict):
-        return all(isinstance(key, str) for key in value) and all(map(_is_figure, value.values()))
+        return all(isinstance(key, str) for key in value) and all(map(_is_metric, value.values()))
     if isinstance(value, list):
-        return all(map(_is_figure, value))
+        return all(map(_is_metric, value))
     return type(value) in (int, float)
 
 
@@ -104,11 +104,13 @@ class TrainerStep(Work):
         self._model: nn.Module = batches[0][0]
         self._parameters = list(self._model.parameters())
         self._trained = [each for each in self._parameters if each.requires_grad]
-        self._names = [
-            name for name, value in vars(trainer).items() if any(word in name for word in FIGURES) and _is_figure(value)
+        self._metric_names = [
+            name
+            for name, value in vars(trainer).items()
+            if any(word in name for word in METRIC_WORDS) and _is_metric(value)
         ]
         self._own: dict[range, Gradients] = {}
-        self._is_trial = kind.costs.num_calls >= kind.due
+        self._is_check_due = kind.costs.num_calls >= kind.due
         self._model.train()
 
     def _fingerprint(self) -> Fingerprint:
@@ -124,53 +126,55 @@ class TrainerStep(Work):
     @property
     def has_parts(self) -> bool:
         # The forward passes inside need no check if the first steps show that micro-batches can be distributed.
-        return not self.is_pure and self.kind.costs.num_calls > FIRST_TRIALS
+        return not self.is_pure and self.kind.costs.num_calls > CHECKED_STEPS
 
     def _watch(self) -> Watch:
         """Take a snapshot of the model and the trainer, except for the trainer's metrics."""
-        return Watch(list(self._model.modules()), objects=[self._trainer], ignored=self._names)
+        return Watch(list(self._model.modules()), objects=[self._trainer], ignored=self._metric_names)
 
     def _run(self, number: int) -> Tensor:
         """Run one micro-batch, and return its loss."""
         model, inputs, *rest = self._batches[number]
         return self._step(model, copy.copy(inputs), *rest)  # a trainer may take the labels out
 
-    def plain(self) -> Tensor:
+    def run_unchanged(self) -> Tensor:
         """Run all micro-batches on this peer. If a shardability check is due, verify that they change only gradients and metrics."""
-        if not self._is_trial:
+        if not self._is_check_due:
             return sum(map(self._run, range(1, self.rows)), self._run(0))
         watch = self._watch()
         buffers = [(each, each.clone()) for each in self._model.buffers()]
         loss = sum(map(self._run, range(1, self.rows)), self._run(0))
-        keeps = (
+        has_side_effects = (
             watch.has_changed(may_renew=True)
-            or not self._has_figures()
+            or not self._has_plain_metrics()
             or not all(torch.equal(*pair) for pair in buffers)
         )
         if has_hooks(list(self._model.modules()), self._parameters):
             self.kind.learn(Recipe(HOOKS))
         else:
-            self.kind.learn(Recipe(KEEPS if keeps else ""))
+            self.kind.learn(Recipe(KEEPS if has_side_effects else ""))
         return loss
 
-    def _has_figures(self) -> bool:
-        return all(_is_figure(getattr(self._trainer, name)) for name in self._names)
+    def _has_plain_metrics(self) -> bool:
+        return all(_is_metric(getattr(self._trainer, name)) for name in self._metric_names)
 
     def _compute(self, rows: range) -> tuple[Tensor, list[Change]]:
         """Run these micro-batches. Return their total loss, and their changes to the trainer's metrics."""
         losses = []
         changes: list[Change] = []
         for number in rows:
-            before = copy.deepcopy(dict(_figures({name: getattr(self._trainer, name) for name in self._names})))
+            before = copy.deepcopy(
+                dict(_flatten_metrics({name: getattr(self._trainer, name) for name in self._metric_names}))
+            )
             with own_random(self._parameters[0].device, number_of(torch.initial_seed(), self.position, number)):
                 losses.append(self._run(number))
-            if self._has_figures():
+            if self._has_plain_metrics():
                 changes += _changes(
-                    before, dict(_figures({name: getattr(self._trainer, name) for name in self._names}))
+                    before, dict(_flatten_metrics({name: getattr(self._trainer, name) for name in self._metric_names}))
                 )
         return sum(losses[1:], losses[0]), changes
 
-    def whole(self) -> tuple[Tensor, bytes]:
+    def run_replicated(self) -> tuple[Tensor, bytes]:
         loss, changes = self._compute(range(self.rows))
         return loss, pack([describe(loss, travels=True)], changes)
 
@@ -178,21 +182,21 @@ class TrainerStep(Work):
         return not has_hooks(list(self._model.modules()), self._parameters)
 
     @contextmanager
-    def _undone(self, gradients: Gradients) -> Iterator[None]:
+    def _isolated(self, gradients: Gradients) -> Iterator[None]:
         """Redirect gradients from `.grad` to `gradients` inside a `with` block, and restore the trainer's metrics afterwards."""
-        figures = {name: copy.deepcopy(getattr(self._trainer, name)) for name in self._names}
+        metrics = {name: copy.deepcopy(getattr(self._trainer, name)) for name in self._metric_names}
         try:
             with captured(self._trained, gradients), torch.enable_grad():
                 yield
         finally:
-            vars(self._trainer).update(figures)
+            vars(self._trainer).update(metrics)
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
         watch = self._watch()
-        with self._undone(self._own.setdefault(rows, {})):
+        with self._isolated(self._own.setdefault(rows, {})):
             loss, changes = self._compute(rows)
-            keeps = watch.has_changed(may_renew=True) or not self._has_figures()
-        if keeps:
+            has_side_effects = watch.has_changed(may_renew=True) or not self._has_plain_metrics()
+        if has_side_effects:
             watch.undo_shard()
             raise Contradicted(KEEPS)
         (packed,) = on_host([describe(loss, travels=True)])
@@ -208,13 +212,13 @@ class TrainerStep(Work):
         if not losses or len(losses) < len(unpacked):
             return MISSING
         for _, changes in unpacked:
-            _apply(self._names, vars(self._trainer), changes)
+            _apply_changes(self._metric_names, vars(self._trainer), changes)
         sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
 
-        def add(machine: int, gradients: Gradients) -> None:
-            for rows in (rows for rows, source in sources.items() if source == machine):
+        def add(peer: int, gradients: Gradients) -> None:
+            for rows in (rows for rows, source in sources.items() if source == peer):
                 if (computed := self._own.pop(rows, None)) is None:
-                    with self._undone(gradients):
+                    with self._isolated(gradients):
                         self._compute(rows)
                 for parameter, gradient in (computed or {}).items():
                     gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
@@ -223,8 +227,7 @@ class TrainerStep(Work):
             if self.exchanges.is_exact:
                 add(self.exchanges.slot, self._pending.own)
             counts = {
-                machine: sum(len(rows) for rows in sources if sources[rows] == machine)
-                for machine in sorted(sources.values())
+                peer: sum(len(rows) for rows in sources if sources[rows] == peer) for peer in sorted(sources.values())
             }
             self._pending.add(Backward(self.kind, self._trained, counts, (), 0, add))
         else:
@@ -252,7 +255,7 @@ def _changes(before: Mapping[tuple[str, ...], Any], after: Mapping[tuple[str, ..
     return changes
 
 
-def _apply(names: Sequence[str], attributes: dict[str, Any], changes: Sequence[Change]) -> None:
+def _apply_changes(names: Sequence[str], attributes: dict[str, Any], changes: Sequence[Change]) -> None:
     """Apply metric changes to a trainer's attributes. Changes to attributes outside `names` are ignored."""
 
     def place(keys: Sequence[str]) -> dict[str, Any]:

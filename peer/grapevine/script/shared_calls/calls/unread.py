@@ -41,7 +41,7 @@ class UnreadCalls:
         for call in old:
             for result in [each() for each in call.large_results]:
                 if result is not None:
-                    result.whole()
+                    result.materialize()
             call.shards.old_weights = {}
         calls = [
             call for call in _alive(self._new) if call.shards.has_snapshot and any(map(_is_unread, call.large_results))

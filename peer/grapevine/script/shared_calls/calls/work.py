@@ -108,11 +108,11 @@ class Work(ABC):
         """Build the result from a log entry. Return `MISSING` if the entry is unusable."""
 
     @abstractmethod
-    def whole(self) -> tuple[Any, bytes]:
+    def run_replicated(self) -> tuple[Any, bytes]:
         """Compute the full batch of a pass without side effects. Return the result, and its serialized form for the log."""
 
     @abstractmethod
-    def plain(self) -> Any:
+    def run_unchanged(self) -> Any:
         """Run the forward pass as the script would without Grapevine."""
 
 
@@ -133,7 +133,7 @@ def carry_out(work: Work, position: Position) -> Any:
     work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
     try:
         with exchanges.gain.calling(work.kind, work.work):
-            return _carry_out(work, position)
+            return _dispatch(work, position)
     except torch.OutOfMemoryError as error:
         if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
             raise
@@ -149,12 +149,12 @@ def carry_out(work: Work, position: Position) -> Any:
                 print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, half))
             if not entry.division:
                 exchanges.fall_behind()
-            if (result := _take(work, entry)) is MISSING:
+            if (result := _result_from_entry(work, entry)) is MISSING:
                 raise
             return result
 
 
-def _carry_out(work: Work, position: Position) -> Any:
+def _dispatch(work: Work, position: Position) -> Any:
     """Shard a forward pass or read it from the log if possible. Otherwise replicate it, time it and log its outputs."""
     exchanges = work.exchanges
     kind = work.kind
@@ -173,9 +173,9 @@ def _carry_out(work: Work, position: Position) -> Any:
     if entry is not None or team:
         with exchanges.inside():
             if team and exchanges.is_open(position):
-                entry = _share(work, team)
+                entry = _shard_or_veto(work, team)
             if entry is not None and entry.position == position:
-                result = _take(work, entry)
+                result = _result_from_entry(work, entry)
                 if result is not MISSING:
                     return result
     kind.costs.laps.add("whole", work.work)
@@ -186,14 +186,14 @@ def _carry_out(work: Work, position: Position) -> Any:
     may_shard_submodules = work.has_parts and not (work.is_pure and has_own_entry)
     if may_shard_submodules or (has_inner_entry and not exchanges.is_exact):
         with exchanges.scope(position), sheet.on(account):
-            result = work.plain()
+            result = work.run_unchanged()
         return _log(work, (*position, LAST), result)
     with sheet.on(sheet.phase):
         work.wait_for_device()
     began = time.monotonic()
     work.num_computing = work.rows
     with exchanges.inside(account):
-        result, data = work.whole() if work.is_pure else (work.plain(), None)
+        result, data = work.run_replicated() if work.is_pure else (work.run_unchanged(), None)
         work.wait_for_device()
     seconds = time.monotonic() - began
     kind.whole_seconds += seconds
@@ -223,20 +223,20 @@ def _bypass(work: Work, position: Position) -> Any:
     if work.is_training:
         exchanges.gain.whole_calls.setdefault(work.kind, 0.0)
     with exchanges.inside(whole_account(work.kind)):
-        result = work.plain()
+        result = work.run_unchanged()
     exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
     exchanges.drift.see_whole_call()
     return log(exchanges, position, work.name + BYPASSED, result, is_training=work.is_training)
 
 
-def _share(work: Work, team: dict[int, float]) -> Entry | None:
+def _shard_or_veto(work: Work, team: dict[int, float]) -> Entry | None:
     """Shard a forward pass as the leader planned, and return its log entry if there is one.
 
     A peer that can't shard it sends a veto. Then all peers replicate it, and adopt that peer's reason.
     """
     exchanges = work.exchanges
     kind = work.kind
-    answer = _divide(work, team)
+    answer = _run_sharded(work, team)
     if answer is None and exchanges.is_open(work.position):
         answer = exchanges.veto(work.position, kind.number, kind.recipe.obstacle if kind.recipe else "")
     if not isinstance(answer, Whole):
@@ -246,7 +246,7 @@ def _share(work: Work, team: dict[int, float]) -> Entry | None:
     return exchanges.lookup(work.position)  # a peer that is ahead can have an entry from a previous leader
 
 
-def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
+def _run_sharded(work: Work, team: dict[int, float]) -> Entry | Whole | None:
     """Compute this peer's shard and all-gather the outputs.
 
     Args:
@@ -286,7 +286,7 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
         return None
 
 
-def _take(work: Work, entry: Entry) -> Any:
+def _result_from_entry(work: Work, entry: Entry) -> Any:
     """Return the result from a log entry and update the statistics. Return `MISSING` if this peer must compute the pass itself."""
     exchanges = work.exchanges
     costs = work.kind.costs
@@ -302,12 +302,12 @@ def _take(work: Work, entry: Entry) -> Any:
     result = work.take(entry)
     if result is not MISSING:
         exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
-        has_rows = exchanges.slot in entry.sources.values()
-        if has_rows and exchanges.is_exact:
+        has_own_shard = exchanges.slot in entry.sources.values()
+        if has_own_shard and exchanges.is_exact:
             costs.laps.add("shared", work.work)
         else:
             costs.laps.add("logged" if entry.division else "skipped", work.work)
-        if not has_rows:
+        if not has_own_shard:
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division and exchanges.is_exact:
             exchanges.gain.add_sharded(work.kind)

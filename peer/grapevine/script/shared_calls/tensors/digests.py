@@ -32,9 +32,9 @@ def number_of(*values: object) -> int:
 def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]) -> Fingerprint:
     """Return a short summary of the optimizer settings, weights and inputs. This synchronizes each device once."""
     with torch.no_grad(), as_plain_tensors():
-        inputs = _some([each for each in inputs if _is_dense(each)])
-        trained = _some([each for each in parameters if each.requires_grad] or list(parameters))
-        samples = [_samples(each) for each in trained if _is_dense(each)]
+        inputs = _evenly_spaced([each for each in inputs if _is_dense(each)])
+        trained = _evenly_spaced([each for each in parameters if each.requires_grad] or list(parameters))
+        samples = [_few_elements(each) for each in trained if _is_dense(each)]
         values = [each.tolist() for each in fetch([*samples, *chain.from_iterable(map(_sums, inputs))])]
     weights = values[: len(samples)]
     sums = values[len(samples) :]
@@ -53,13 +53,13 @@ def _is_dense(tensor: Tensor) -> bool:
     )
 
 
-def _some(tensors: list[Tensor]) -> list[Tensor]:
+def _evenly_spaced(tensors: list[Tensor]) -> list[Tensor]:
     """Return at most `MAX_TENSORS` of the tensors, evenly spaced."""
     count = min(len(tensors), MAX_TENSORS)
     return [tensors[number * (len(tensors) - 1) // max(count - 1, 1)] for number in range(count)]
 
 
-def _samples(parameter: Tensor) -> Tensor:
+def _few_elements(parameter: Tensor) -> Tensor:
     """Return a few elements along the longest dimension. The choice does not depend on the memory format."""
     if not parameter.dim() or not parameter.numel():
         return parameter.reshape(-1)

@@ -14,7 +14,7 @@ from grapevine.script.devices.transfers import upload
 Rows: TypeAlias = range | Tensor
 
 
-def take_rows(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
+def slice_samples(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
     """Return the slice of a tensor that belongs to some samples.
 
     Args:
@@ -23,11 +23,15 @@ def take_rows(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
         rows: The samples to select.
         size: The batch size.
     """
-    each = tensor.shape[dim] // size
+    rows_per_sample = tensor.shape[dim] // size
     if isinstance(rows, range):
-        return tensor.narrow(dim, rows.start * each, len(rows) * each)
+        return tensor.narrow(dim, rows.start * rows_per_sample, len(rows) * rows_per_sample)
     index: Any = (*[slice(None)] * dim, upload(rows, tensor.device))
-    return tensor[index] if each == 1 else torch.unflatten(tensor, dim, (size, each))[index].flatten(dim, dim + 1)
+    return (
+        tensor[index]
+        if rows_per_sample == 1
+        else torch.unflatten(tensor, dim, (size, rows_per_sample))[index].flatten(dim, dim + 1)
+    )
 
 
 def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list[Any]:
@@ -40,6 +44,6 @@ def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list
     """
     cut = list(leaves)
     for place, dim in cuts.items():
-        part = take_rows(leaves[place], dim, rows, leaves[place].shape[dim])
+        part = slice_samples(leaves[place], dim, rows, leaves[place].shape[dim])
         cut[place] = part.contiguous() if dim else part
     return cut

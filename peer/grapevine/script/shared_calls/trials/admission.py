@@ -32,19 +32,19 @@ class Admission:
     """Schedules shardability checks within a time budget. It tracks nested forward passes, to tell models from their submodules."""
 
     def __init__(self) -> None:
-        self._open: list[nn.Module] = []
-        self._parts = WeakSet[nn.Module]()  # the submodules of all models
+        self._module_stack: list[nn.Module] = []
+        self._submodules = WeakSet[nn.Module]()  # the submodules of all models
         # The last outermost forward pass in which a check was refused, for new (True) and known (False) call signatures.
         self._refused_at: dict[bool, Position] = {}
 
     @contextmanager
     def inside(self, module: nn.Module) -> Iterator[None]:
         """Treat the modules that a `with` block calls as inner modules of this one."""
-        self._open.append(module)
+        self._module_stack.append(module)
         try:
             yield
         finally:
-            self._open.pop()
+            self._module_stack.pop()
 
     def is_free(self, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
         """Return whether the budget does not apply: to the first check of a model or of its body, and after a fast-forward."""
@@ -52,11 +52,11 @@ class Admission:
             return True
         if not (kind.is_first and kind.costs.num_calls <= FIRST_CALLS):
             return False
-        if not self._open:
-            self._parts.update(each for each in module.modules() if each is not module)
-            return is_training or module not in self._parts  # `generate` calls the encoder of a model directly
+        if not self._module_stack:
+            self._submodules.update(each for each in module.modules() if each is not module)
+            return is_training or module not in self._submodules  # `generate` calls the encoder of a model directly
         # The body waits for the second call, in which the whole model may pass.
-        is_child = len(self._open) == 1 and is_training and kind.costs.num_calls == FIRST_CALLS
+        is_child = len(self._module_stack) == 1 and is_training and kind.costs.num_calls == FIRST_CALLS
         return is_child and self._is_main(module)
 
     def admits(self, exchanges: Exchanges, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
@@ -88,7 +88,7 @@ class Admission:
 
     def _is_main(self, module: nn.Module) -> bool:
         """Return whether a module is the outermost model, or holds nearly all of its parameters."""
-        return not self._open or _size(module) >= BODY * _size(self._open[0])
+        return not self._module_stack or _num_parameters(module) >= BODY * _num_parameters(self._module_stack[0])
 
 
 def _has_failed_variant(kind: Kind, kinds: Sequence[Kind]) -> bool:
@@ -101,5 +101,5 @@ def _has_failed_variant(kind: Kind, kinds: Sequence[Kind]) -> bool:
     )
 
 
-def _size(module: nn.Module) -> int:
+def _num_parameters(module: nn.Module) -> int:
     return sum(each.numel() for each in module.parameters())

@@ -32,7 +32,7 @@ from grapevine.script.shared_calls.profile.recipe import (
     Join,
     Recipe,
 )
-from grapevine.script.shared_calls.tensors.rows import cut_rows, take_rows
+from grapevine.script.shared_calls.tensors.rows import cut_rows, slice_samples
 from grapevine.script.shared_calls.trials.joins import EQUAL, Pieces, is_telling, possible_joins, weight_of
 from grapevine.script.shared_calls.trials.observing import Seen
 from grapevine.script.shared_calls.trials.rounding import SMALL_COUNT, error_of
@@ -45,7 +45,7 @@ LARGEST_ERROR: Final = 0.5
 #: Gradients with a smaller relative error are equal.
 EQUAL_GRADIENTS: Final = 1e-3
 #: Rounding can flip a ReLU, which changes the gradient of a small batch a lot. So the check fails only if this many probe batches differ.
-NUM_SETS: Final = 3
+NUM_PROBES: Final = 3
 #: A model that branches on random numbers is also checked with these values in their place.
 EXTREMES: Final = (1e-4, 1 - 1e-4)
 
@@ -77,14 +77,14 @@ class Comparison:
         self._leaves = leaves
         self._first_rows = first_rows
         self._chance = How().chance
-        self._recipe = Recipe("")
+        self._spec = Recipe("")
         self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
         self._independent: set[int] = set()  # the outputs that passed the independence test
-        self._pieces: list[Run] = []  # the shards of the full batch, if the gradient comparison can reuse them
+        self._shard_runs: list[Run] = []  # the shards of the full batch, if the gradient comparison can reuse them
 
-    def _run(self, leaves: Sequence[Any], how: How) -> Run:
-        return self._compute(leaves, how._replace(chance=self._chance))
+    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+        return self._compute(leaves, options._replace(chance=self._chance))
 
     def begin(self, count: int = 0, shift: int = 0) -> Run:
         """Choose a probe batch, and run it forward and backward.
@@ -96,36 +96,36 @@ class Comparison:
         count = min(count or (3 if self.size >= 8 else 2), self.size)
         spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
         rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
-        self._few = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
-        self._num_few = count
-        self._of_few = self._run(self._few, How(seeds=_seeds))
-        return self._of_few
+        self._probe = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
+        self._probe_size = count
+        self._probe_run = self._run(self._probe, How(seeds=_grad_outputs))
+        return self._probe_run
 
     def complete(self, recipe: Recipe) -> Recipe:
         """Run the remaining experiments, and return the sharding spec with a merge rule for each output."""
-        self._recipe = recipe._replace(num_rows=self.size)
+        self._spec = recipe._replace(num_rows=self.size)
         size = self.size
         while True:
             try:
                 self._compare_batch(size)
                 break
             except (torch.OutOfMemoryError, MemoryError):
-                if size <= self._num_few:
+                if size <= self._probe_size:
                     raise
-                size = max(size // 2, self._num_few)
+                size = max(size // 2, self._probe_size)
         try:
-            self._compare_few(1)
+            self._compare_probe(1)
         except Exception as error:  # `squeeze` and others treat a single sample differently
             if self.size < 4 or (isinstance(error, Contradicted) and error.args[0] != SHAPES):
                 raise
             self.begin(5)
-            self._compare_few(2)
-        return self._recipe if "mean" in self._recipe.joins else self._recipe._replace(counts={})
+            self._compare_probe(2)
+        return self._spec if "mean" in self._spec.joins else self._spec._replace(counts={})
 
     def _compare_batch(self, size: int) -> None:
         """Compare the outputs of the first `size` samples with those of two shards."""
         leaves = cut_rows(self._leaves, self.cuts, range(size))
-        whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
+        whole = self._probe_run if self._probe_size == self.size else self._run(leaves, How())
         # An odd split point cuts through groups of related samples, such as pairs.
         split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1
         halves = range(split), range(split, size)
@@ -133,7 +133,7 @@ class Comparison:
             self._compare_with_gradients(halves)
         else:
             self._compare(leaves, whole, [How(self.cuts, rows) for rows in halves])
-        if not any(map(is_telling, whole.results, self._recipe.joins)):
+        if not any(map(is_telling, whole.results, self._spec.joins)):
             raise Contradicted(UNCLEAR)
 
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
@@ -142,7 +142,7 @@ class Comparison:
         The backward passes need the merge rules, which are known only after both shards ran. So each shard guesses them, and the
         gradients are reused if the guesses were right.
         """
-        whole = self._of_few
+        whole = self._probe_run
         guesses: dict[range, tuple[tuple[Join, ...], float]] = {}
 
         def seeds(rows: range, results: list[Tensor], seen: Seen) -> list[Tensor | None]:
@@ -151,56 +151,60 @@ class Comparison:
             joins = tuple(possible_joins(each, [part])[0] for each, part in zip(whole.results, results, strict=True))
             pairs = zip(seen.denominators, whole.seen.denominators, strict=False)
             share = next((own / total for own, total in pairs if total and own != total), len(rows) / self.size)
-            found = self._weighted_seeds(rows, joins, share)
-            if any(seed is not None and seed.shape != part.shape for seed, part in zip(found, results, strict=True)):
+            found = self._weighted_grad_outputs(rows, joins, share)
+            if any(
+                grad_output is not None and grad_output.shape != part.shape
+                for grad_output, part in zip(found, results, strict=True)
+            ):
                 return [None] * len(results)
             guesses[rows] = joins, share
             return found
 
         def is_right(rows: range) -> bool:
             joins, share = guesses.get(rows, ((), 0.0))
-            recipe = self._recipe
+            recipe = self._spec
             return joins == recipe.joins and (
-                "mean" not in joins or math.isclose(share, self._share(recipe.counts, self._few, rows), rel_tol=EQUAL)
+                "mean" not in joins
+                or math.isclose(share, self._weight_in_mean(recipe.counts, self._probe, rows), rel_tol=EQUAL)
             )
 
-        runs = self._compare(self._few, whole, [How(self.cuts, rows, partial(seeds, rows)) for rows in halves])
-        self._pieces = runs if all(map(is_right, halves)) else []
+        runs = self._compare(self._probe, whole, [How(self.cuts, rows, partial(seeds, rows)) for rows in halves])
+        self._shard_runs = runs if all(map(is_right, halves)) else []
 
-    def _compare_few(self, split: int) -> None:
+    def _compare_probe(self, split: int) -> None:
         """Compare the gradients of the probe batch with those of two shards, the first of which has `split` samples."""
-        halves = range(split), range(split, self._num_few)
-        self._recipe = self._recipe._replace(min_rows=split)
-        if self._num_few == self.size and not (self._of_few.gradients or self._of_few.seen.decides):
+        halves = range(split), range(split, self._probe_size)
+        self._spec = self._spec._replace(min_rows=split)
+        if self._probe_size == self.size and not (self._probe_run.gradients or self._probe_run.seen.decides):
             return
-        for number in range(1, NUM_SETS + 1):
-            hows = [How(self.cuts, rows, partial(self._seeds_of, rows)) for rows in halves]
-            pieces = self._pieces or self._compare(self._few, self._of_few, hows)
-            self._pieces = []
+        for number in range(1, NUM_PROBES + 1):
+            shard_options = [How(self.cuts, rows, partial(self._grad_outputs_of, rows)) for rows in halves]
+            pieces = self._shard_runs or self._compare(self._probe, self._probe_run, shard_options)
+            self._shard_runs = []
             if self._has_same_gradients(pieces):
                 break
-            if number == NUM_SETS:
+            if number == NUM_PROBES:
                 raise Contradicted(MIXES)
-            self.begin(self._num_few, number)
-        if self._of_few.seen.decides:
+            self.begin(self._probe_size, number)
+        if self._probe_run.seen.decides:
             self._compare_branches(halves)
 
     def _compare_branches(self, halves: Sequence[range]) -> None:
         """Repeat the comparison with extreme random numbers, to cover the branches that the model takes at random."""
-        usual = self._of_few.results
+        usual = self._probe_run.results
         for chance in EXTREMES:
             self._chance = chance
-            self._of_few = run = self._run(self._few, How())
+            self._probe_run = run = self._run(self._probe, How())
             if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
                 self._independent.clear()
-                self._compare(self._few, run, [How(self.cuts, rows) for rows in halves])
+                self._compare(self._probe, run, [How(self.cuts, rows) for rows in halves])
 
     def repeats_results(self) -> bool:
         """Return whether a second consecutive forward pass has the same outputs as the first."""
-        again = self._run(self._few, How(repeats=True)).results
-        return max(map(error_of, again, self._of_few.results), default=0.0) <= EQUAL
+        again = self._run(self._probe, How(repeats=True)).results
+        return max(map(error_of, again, self._probe_run.results), default=0.0) <= EQUAL
 
-    def _compare(self, leaves: list[Any], whole: Run, hows: Sequence[How]) -> list[Run]:
+    def _compare(self, leaves: list[Any], whole: Run, shard_options: Sequence[How]) -> list[Run]:
         """Run two shards, and compare their merged outputs with those of the full batch. The first comparison chooses the merge rules.
 
         Returns:
@@ -208,20 +212,22 @@ class Comparison:
         """
         if _has_nan(whole):
             raise Contradicted(UNCLEAR)
-        runs = [self._run(leaves, how) for how in hows]
-        recipe = self._recipe
-        halves = [how.rows for how in hows if isinstance(how.rows, range)]
+        runs = [self._run(leaves, options) for options in shard_options]
+        recipe = self._spec
+        halves = [options.rows for options in shard_options if isinstance(options.rows, range)]
         if not all(recipe.form and run.form.matches(recipe.form) for run in (whole, *runs)):
             raise Contradicted(RESULTS)
         denominators = [run.seen.denominators for run in (whole, *runs)]
-        ways = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
-        ways = None if ways is None else counts.narrow(recipe.counts, ways)
-        pieces = Pieces(halves, None if ways is None else [self._share(ways, leaves, rows) for rows in halves])
+        rules = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
+        rules = None if rules is None else counts.narrow(recipe.counts, rules)
+        pieces = Pieces(
+            halves, None if rules is None else [self._weight_in_mean(rules, leaves, rows) for rows in halves]
+        )
         columns = [(each, [run.results[number] for run in runs]) for number, each in enumerate(whole.results)]
         if any(part.dim() != each.dim() for each, parts in columns for part in parts):
             raise Contradicted(SHAPES)
         joins = recipe.joins or tuple(pieces.best_join(*column) for column in columns)
-        self._recipe = recipe._replace(joins=joins, counts=recipe.counts if ways is None else ways)
+        self._spec = recipe._replace(joins=joins, counts=recipe.counts if rules is None else rules)
         errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
         del columns
         runs = [run._replace(results=[]) for run in runs]
@@ -230,21 +236,21 @@ class Comparison:
             is_rounding = (
                 max(errors) < LARGEST_ERROR
                 and self._are_independent(unequal.keys() - self._independent, leaves, whole, halves[1].stop)
-                and self._are_rounded(unequal, leaves, whole)
+                and self._is_rounding_error(unequal, leaves, whole)
             )
             if not is_rounding:
                 raise Contradicted(MIXES)
         return runs
 
-    def _share(self, ways: counts.Counts, leaves: list[Any], rows: range) -> float:
+    def _weight_in_mean(self, rules: counts.Counts, leaves: list[Any], rows: range) -> float:
         """Return the weight of these samples in a mean over the batch."""
-        return float(counts.weights_of(ways, leaves, self.cuts)[0][rows.start : rows.stop].sum())
+        return float(counts.weights_of(rules, leaves, self.cuts)[0][rows.start : rows.stop].sum())
 
     # Independence tests, which keep the batch shape fixed
 
     def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
         """Return whether the outputs with these indices treat samples independently. Each test covers all outputs that it applies to."""
-        joins = self._recipe.joins
+        joins = self._spec.joins
         errors: dict[int, float] = {}
         if any(isinstance(joins[number], int) for number in numbers):
             errors |= self._errors_of_kept_rows(leaves, whole, size)
@@ -266,38 +272,38 @@ class Comparison:
         run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
         # If inner shapes depend on the data, as in a mixture of experts, the two runs round differently and can't be compared.
         errors = {}
-        for number, join in enumerate(self._recipe.joins):
+        for number, join in enumerate(self._spec.joins):
             if isinstance(join, int):
-                found, expected = (take_rows(each.results[number], join, kept, size) for each in (run, whole))
+                found, expected = (slice_samples(each.results[number], join, kept, size) for each in (run, whole))
                 errors[number] = error_of(found, expected) if run.seen.path == whole.seen.path else 0.0
         return errors
 
     def _errors_of_pairs(self) -> dict[int, float]:
         """Return how much each reduced output violates f(a, b) + f(b, a) = f(a, a) + f(b, b), which holds for independent samples."""
-        numbers = [number for number, join in enumerate(self._recipe.joins) if not isinstance(join, int)]
-        shares = counts.weights_of(self._recipe.counts, self._few, self.cuts)[0]
+        numbers = [number for number, join in enumerate(self._spec.joins) if not isinstance(join, int)]
+        shares = counts.weights_of(self._spec.counts, self._probe, self.cuts)[0]
         terms = {number: list[Tensor]() for number in numbers}
         paths = set()
         for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
-            run = self._run(self._few, How(self.cuts, pair))
+            run = self._run(self._probe, How(self.cuts, pair))
             paths.add(run.seen.path)
             for number in numbers:
-                weight = weight_of(self._recipe.joins[number], float(shares[pair].sum()), 1.0)
+                weight = weight_of(self._spec.joins[number], float(shares[pair].sum()), 1.0)
                 terms[number].append(weight * run.results[number].float().nan_to_num())
             del run
         errors = dict.fromkeys(numbers, 0.0)
         if len(paths) != 1:
             return errors
         for number, (ab, ba, aa, bb) in terms.items():
-            result = self._of_few.results[number]
-            roundoff = self._of_few.seen.scalar_roundoff
+            result = self._probe_run.results[number]
+            roundoff = self._probe_run.seen.scalar_roundoff
             roundoff = max(roundoff, torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0)
             errors[number] = error_of(ab + ba, aa + bb, float(aa.norm() + bb.norm())) - MARGIN * roundoff
         return errors
 
     # Rounding errors
 
-    def _are_rounded(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
+    def _is_rounding_error(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
         """Return whether rounding explains these errors. Its effect is measured on the probe batch, and if necessary on `leaves`."""
 
         def explains() -> bool:
@@ -307,15 +313,15 @@ class Comparison:
             return all(error <= MARGIN * max(self._noise[number], floors[number]) for number, error in errors.items())
 
         if not self._noise:
-            self._measure(self._few, self._of_few)
+            self._measure_rounding(self._probe, self._probe_run)
         for _ in range(2):  # one measurement of a single number can be small by chance
             if not explains():
-                self._measure(leaves, whole)
+                self._measure_rounding(leaves, whole)
         return explains()
 
-    def _measure(self, leaves: list[Any], plain: Run) -> None:
+    def _measure_rounding(self, leaves: list[Any], plain: Run) -> None:
         """Repeat the run `plain` with injected rounding errors, and record how much its outputs and gradients change."""
-        run = self._run(leaves, How(seeds=_seeds if plain.gradients else None, jitters=True))
+        run = self._run(leaves, How(seeds=_grad_outputs if plain.gradients else None, jitters=True))
         noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
         self._noise = [*map(max, noise, self._noise or noise)]
         if plain.gradients:
@@ -326,25 +332,31 @@ class Comparison:
 
     # Gradients
 
-    def _seeds_of(self, rows: range, *_: object) -> list[Tensor | None]:
-        return self._weighted_seeds(rows, self._recipe.joins, self._share(self._recipe.counts, self._few, rows))
+    def _grad_outputs_of(self, rows: range, *_: object) -> list[Tensor | None]:
+        return self._weighted_grad_outputs(
+            rows, self._spec.joins, self._weight_in_mean(self._spec.counts, self._probe, rows)
+        )
 
-    def _weighted_seeds(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
+    def _weighted_grad_outputs(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
         """Return a shard's share of the probe batch's `grad_outputs`. `share` is the shard's weight in a mean."""
         seeds: list[Tensor | None] = []
-        for seed, join in zip(_seeds(self._of_few.results), joins, strict=True):
-            weight = weight_of(join, share, len(rows) / self._num_few)
-            if seed is None or not weight:
+        for grad_output, join in zip(_grad_outputs(self._probe_run.results), joins, strict=True):
+            weight = weight_of(join, share, len(rows) / self._probe_size)
+            if grad_output is None or not weight:
                 seeds.append(None)
             else:
-                seeds.append(take_rows(seed, join, rows, self._num_few) if isinstance(join, int) else weight * seed)
+                seeds.append(
+                    slice_samples(grad_output, join, rows, self._probe_size)
+                    if isinstance(join, int)
+                    else weight * grad_output
+                )
         return seeds
 
     def _has_same_gradients(self, pieces: Sequence[Run]) -> bool:
         """Return whether the gradients of the two shards sum to those of the probe batch, up to rounding."""
-        if not self._of_few.gradients:
+        if not self._probe_run.gradients:
             return True
-        expected, first, second = (torch.stack(run.gradients) for run in (self._of_few, *pieces))
+        expected, first, second = (torch.stack(run.gradients) for run in (self._probe_run, *pieces))
         if not expected.isfinite().all():
             raise Contradicted(UNCLEAR)
         errors = _gradient_errors(first + second, expected)
@@ -354,7 +366,7 @@ class Comparison:
             return bool((errors <= EQUAL_GRADIENTS + MARGIN * noise).all())
 
         if not explains():
-            self._measure(self._few, self._of_few)
+            self._measure_rounding(self._probe, self._probe_run)
         return explains()
 
 
@@ -362,16 +374,16 @@ def _has_nan(run: Run) -> bool:
     return any(each.is_floating_point() and each.numel() and each.max().isnan() for each in run.results)
 
 
-def _seeds(results: list[Tensor], *_: object) -> list[Tensor | None]:
+def _grad_outputs(results: list[Tensor], *_: object) -> list[Tensor | None]:
     """Return deterministic, irregular `grad_outputs` with about the same norm for all outputs."""
     seeds: list[Tensor | None] = []
     for number, each in enumerate(results):
         count = each.numel()
-        seed = None
+        grad_output = None
         if count and each.is_floating_point():
             pattern = torch.arange(min(count, 1021), device=each.device).add(number + 1).square().sin() / count**0.5
-            seed = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
-        seeds.append(seed)
+            grad_output = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
+        seeds.append(grad_output)
     return seeds
 
 

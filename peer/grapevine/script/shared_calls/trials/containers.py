@@ -32,21 +32,21 @@ class Containers:
     def __init__(self, dicts: Sequence[dict[Any, Any]], others: Sequence[Any]) -> None:
         self._dicts = dicts
         self._others = others
-        self._sizes = self._present_sizes()
+        self._sizes = self._current_sizes()
         self._keys = [*chain.from_iterable(map(dict.keys, dicts))]
-        self.values = [*self._present_values()]
+        self.values = [*self._current_values()]
         self._items = [*chain.from_iterable(others)]
 
-    def _present_sizes(self) -> list[int]:
+    def _current_sizes(self) -> list[int]:
         return [*map(dict.__len__, self._dicts), *map(len, self._others)]
 
-    def _present_values(self) -> Iterator[Any]:
+    def _current_values(self) -> Iterator[Any]:
         return chain.from_iterable(map(dict.values, self._dicts))
 
     def changes(self) -> Iterator[tuple[Any, Any]]:
         """Yield each container that has changed, with its earlier content."""
-        present = chain(self._present_values(), *self._others)
-        if self._present_sizes() == self._sizes and all(map(is_, present, chain(self.values, self._items))):
+        current = chain(self._current_values(), *self._others)
+        if self._current_sizes() == self._sizes and all(map(is_, current, chain(self.values, self._items))):
             return
         keys = iter(self._keys)
         items = chain(self.values, self._items)

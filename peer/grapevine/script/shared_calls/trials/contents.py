@@ -29,7 +29,7 @@ class Contents:
     def __init__(self, values: Sequence[Any]) -> None:
         self._tensors = [each for each in values if isinstance(each, Tensor) and has_storage(each)]
         self._data = [each.data for each in self._tensors]  # an assignment to `.data` has no operator and no version
-        self._marks = [*map(_mark, self._tensors)]
+        self._storage_versions = [*map(_storage_version, self._tensors)]
         self._small = defaultdict[torch.device, list[Tensor]](list)
         for each, data in zip(self._tensors, self._data, strict=True):
             if _is_copied(each):
@@ -41,7 +41,7 @@ class Contents:
     def has_changed(self) -> bool:
         """Return whether anything differs from the snapshot. This synchronizes each device that has small tensors once."""
         return (
-            [*map(_mark, self._tensors)] != self._marks
+            [*map(_storage_version, self._tensors)] != self._storage_versions
             or not all(map(torch.equal, map(_joined, self._small.values()), self._bytes))
             or not all(map(_is_equal, map(_state, self._others), self._states))
         )
@@ -51,10 +51,10 @@ class Contents:
         if not self.has_changed():
             return True
         is_complete = True
-        for tensor, data, (memory, version) in zip(self._tensors, self._data, self._marks, strict=True):
-            if _mark(tensor)[0] != memory:
+        for tensor, data, (memory, version) in zip(self._tensors, self._data, self._storage_versions, strict=True):
+            if _storage_version(tensor)[0] != memory:
                 tensor.data = data
-            if not _is_copied(tensor) and _mark(tensor)[1] != version:
+            if not _is_copied(tensor) and _storage_version(tensor)[1] != version:
                 is_complete = False
         for tensors, old in zip(self._small.values(), self._bytes, strict=True):
             for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
@@ -63,7 +63,7 @@ class Contents:
         for other, state in zip(self._others, self._states, strict=True):
             if not _is_equal(_state(other), state):
                 _set_state(other, state)
-        self._marks = [*map(_mark, self._tensors)]
+        self._storage_versions = [*map(_storage_version, self._tensors)]
         return is_complete
 
 
@@ -77,7 +77,7 @@ def _is_copied(tensor: Tensor) -> bool:
     )
 
 
-def _mark(tensor: Tensor) -> tuple[int, int]:
+def _storage_version(tensor: Tensor) -> tuple[int, int]:
     """Return a tensor's storage id and version counter."""
     return storage_id(tensor.untyped_storage()), 0 if tensor.is_inference() else version_of(tensor)
 

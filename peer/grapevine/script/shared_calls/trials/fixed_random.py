@@ -15,7 +15,7 @@ from torch import Tensor
 #: The distributions of these operators have no tensor parameters.
 UNIFORM: Final = ("rand", "rand_like", "uniform")
 CONTINUOUS: Final = {*UNIFORM, "randn", "randn_like", "exponential", "cauchy", "log_normal"}
-WHOLE: Final = {"randint", "randint_like", "random", "geometric"}
+INTEGER: Final = {"randint", "randint_like", "random", "geometric"}
 #: The first argument of these operators approximates the mean of their result.
 AROUND_ARGUMENT: Final = ("poisson", "binomial", "standard_gamma", "sample_dirichlet")
 
@@ -31,14 +31,14 @@ def replace_draw(name: str, named: Mapping[str, Any], result: Any, value: float)
     """
     if name in CONTINUOUS:
         result.fill_(value)
-    elif name in WHOLE:
+    elif name in INTEGER:
         result.fill_(named["high"] - 1 if value > 0.5 and "high" in named else named.get("low", named.get("from", 0)))
     elif name == "normal":
         result.fill_(value).mul_(named.get("std", 1.0)).add_(named.get("mean", 0.0))
     elif name == "bernoulli":
-        chances = named.get("p", None if result is named["self"] else named["self"])
-        if isinstance(chances, Tensor):
-            result.copy_(chances)
+        probabilities = named.get("p", None if result is named["self"] else named["self"])
+        if isinstance(probabilities, Tensor):
+            result.copy_(probabilities)
         else:
             result.fill_(int(value >= 0.5))
     elif name == "native_dropout":

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from grapevine.script.shared_calls.profile.recipe import Join
-from grapevine.script.shared_calls.tensors.rows import take_rows
+from grapevine.script.shared_calls.tensors.rows import slice_samples
 from grapevine.script.shared_calls.trials.rounding import error_of
 
 #: Results with a smaller relative error are equal.
@@ -50,7 +50,7 @@ class Pieces(NamedTuple):
             if whole.dim() <= join or whole.shape[join] % size:
                 return math.inf
             pairs = zip(parts, self.rows, strict=True)
-            return max(error_of(part, take_rows(whole, join, rows, size)) for part, rows in pairs)
+            return max(error_of(part, slice_samples(whole, join, rows, size)) for part, rows in pairs)
         if join == "same" or any(part.shape != whole.shape for part in parts):
             return 0.0 if all(torch.equal(part, whole) for part in parts) else math.inf
         weights = self.shares if whole.is_floating_point() else None

@@ -34,7 +34,7 @@ COMPARING: Final = ("eq", "ne", "gt", "ge", "lt", "le")
 T: Final[Any] = Tensor
 
 
-class _Facts(NamedTuple):
+class _OperatorInfo(NamedTuple):
     """The properties of an operator, derived from its schema.
 
     Attributes:
@@ -61,10 +61,10 @@ class _Facts(NamedTuple):
 
 
 @cache
-def _facts_of(operator: Any) -> _Facts:
+def _operator_info(operator: Any) -> _OperatorInfo:
     """Read an operator's properties from its schema."""
     if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
-        return _Facts(operator.name())
+        return _OperatorInfo(operator.name())
     name = operator.overloadpacket.__name__.rstrip("_")
     declared = internals.schema_of(operator).arguments
     arguments = [each.name for each in declared]
@@ -75,7 +75,9 @@ def _facts_of(operator: Any) -> _Facts:
     is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", internals.ITEM_OPERATOR)
     is_usual = not (written or draws or dropout or defaults or is_named or "running_mean" in arguments)
     is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
-    return _Facts(name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual)
+    return _OperatorInfo(
+        name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual
+    )
 
 
 def _tensors(values: Iterable[Any]) -> list[Tensor]:
@@ -133,17 +135,17 @@ class Observer(internals.TorchDispatchMode):
         self.obstacle = ""
         self._chance = chance
         self._jitters = jitters
-        self._made = set(map(_memory, statistics))
-        self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
+        self._created = set(map(_memory, statistics))
+        self._sample_dependent = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
     def has_made(self, tensor: Tensor) -> bool:
         """Return whether a tensor's memory belongs to this run, so that the run may modify it."""
-        return _memory(tensor) in self._made
+        return _memory(tensor) in self._created
 
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Trace functions and operators inside a `with` block."""
-        with _Functions(self), self:
+        with _FunctionTracer(self), self:
             yield
 
     def stop(self, obstacle: str) -> NoReturn:
@@ -158,7 +160,7 @@ class Observer(internals.TorchDispatchMode):
 
     def before_read(self, tensor: Tensor) -> None:
         """Abort the run if it converts a float that depends on the samples to Python. Such a value is usually logged, irreversibly."""
-        if tensor.is_floating_point() and _memory(tensor) in self._of_rows:
+        if tensor.is_floating_point() and _memory(tensor) in self._sample_dependent:
             self.stop(KEEPS)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
@@ -167,47 +169,49 @@ class Observer(internals.TorchDispatchMode):
 
     def _dispatch(self, operator: Any, args: Any, options: Any) -> Any:
         """Run an operator, and track which tensors are new and which depend on the samples."""
-        facts = _facts_of(operator)
+        info = _operator_info(operator)
         options = options or {}
         seen = self.seen
-        if facts.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
+        if info.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)
         given = set(map(_memory, _tensors((*args, *options.values()))))
-        is_of_rows = not self._of_rows.isdisjoint(given)
-        result = operator(*args, **options) if facts.is_usual else self._run(operator, facts, [*args], {**options})
+        depends_on_samples = not self._sample_dependent.isdisjoint(given)
+        result = (
+            operator(*args, **options) if info.is_usual else self._run_special(operator, info, [*args], {**options})
+        )
         results = _tensors((result,))
         is_forward = internals.backward_pass_id() < 0
         for each in results:
             memory = _memory(each)
-            if is_of_rows:
-                self._of_rows.add(memory)
+            if depends_on_samples:
+                self._sample_dependent.add(memory)
             else:
-                self._of_rows.discard(memory)
+                self._sample_dependent.discard(memory)
             # Storage that can't be resized comes from a numpy array, which may belong to the script.
-            if memory not in given or (facts.name == "lift_fresh" and each.untyped_storage().resizable()):
-                self._made.add(memory)
-        if not (is_of_rows and results):
+            if memory not in given or (info.name == "lift_fresh" and each.untyped_storage().resizable()):
+                self._created.add(memory)
+        if not (depends_on_samples and results):
             return result
         first = results[0]
         if first.is_floating_point() and not first.is_nested:
             if is_forward:
-                seen.path = hash((seen.path, facts.name, *[each.shape for each in results]))
+                seen.path = hash((seen.path, info.name, *[each.shape for each in results]))
             if not first.dim():
                 seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
-            if facts.sums and first.layout is torch.strided:
-                roundoff = roundoff_of(facts.name, first)
+            if info.sums and first.layout is torch.strided:
+                roundoff = roundoff_of(info.name, first)
                 seen.roundoff = max(seen.roundoff, roundoff)
                 if self._jitters and self.has_made(first):
                     jitter(first, roundoff)
         return result
 
-    def _run(self, operator: Any, facts: _Facts, args: list[Any], options: dict[str, Any]) -> Any:
+    def _run_special(self, operator: Any, info: _OperatorInfo, args: list[Any], options: dict[str, Any]) -> Any:
         """Run an operator that needs special handling: check its side effects, disable its dropout and replace its random numbers."""
-        name = facts.name
-        named = facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
+        name = info.name
+        named = info.defaults | dict(zip(info.arguments, args, strict=False)) | options
         if name == internals.ITEM_OPERATOR:
             self.before_read(args[0])
-        self.before_write(*map(named.get, facts.written))
+        self.before_write(*map(named.get, info.written))
         if named.get("training") or named.get("use_input_stats"):  # their schemas hide this write
             self.before_write(named.get("running_mean"), named.get("running_var"))
         generator = named.get("generator")
@@ -215,19 +219,21 @@ class Observer(internals.TorchDispatchMode):
             self.stop(KEEPS)
         if named.get("scale_grad_by_freq"):  # it couples the samples, which a small batch would rarely reveal
             self.stop(MIXES)
-        if facts.dropout and named.get(facts.dropout):
+        if info.dropout and named.get(info.dropout):
             self.seen.draws |= named.get("train", True)
-            if facts.dropout in options:
-                options[facts.dropout] = 0.0
+            if info.dropout in options:
+                options[info.dropout] = 0.0
             else:
-                args[facts.arguments.index(facts.dropout)] = 0.0
+                args[info.arguments.index(info.dropout)] = 0.0
         result = operator(*args, **options)
-        if facts.draws and not facts.dropout and named.get("train", named.get("training")) is not False:
+        if info.draws and not info.dropout and named.get("train", named.get("training")) is not False:
             decides = name in UNIFORM or (isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2)
             self.seen.draws = True
             self.seen.decides = self.seen.decides or decides
             replace_draw(name, named, result, self._chance if decides else 0.5)
-        elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._of_rows:  # a random permutation
+        elif (
+            name == "sort" and self.seen.draws and _memory(args[0]) not in self._sample_dependent
+        ):  # a random permutation
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
         elif internals.backward_pass_id() < 0:
             self._note_division(name, args, named, result)
@@ -250,7 +256,7 @@ class Observer(internals.TorchDispatchMode):
             seen.denominators.append(float(args[0].numel()))
 
 
-class _Functions(TorchFunctionMode):
+class _FunctionTracer(TorchFunctionMode):
     """Intercepts what operators don't show: conversions, hooks and assignments. It also replaces BatchNorm with a per-sample norm."""
 
     # These are matched by name, because state/read_hooks.py replaces the methods.

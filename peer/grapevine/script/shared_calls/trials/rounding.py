@@ -17,7 +17,7 @@ FLOAT32, TF32 = 2.0**-16, 2.0**-11
 #: The relative error of bitsandbytes, which quantizes a column to int8 unless it has an outlier in the batch.
 INT8: Final = 2.0**-6
 #: Tensors are compared in chunks of about this many elements, to save memory.
-PART: Final = 1 << 18
+CHUNK_ELEMENTS: Final = 1 << 18
 #: A count that comes from comparisons of floats can be off by one. Its error is relative to at least this number.
 SMALL_COUNT: Final = 20.0
 #: A gradient is summarized by this many sums. It is a prime, so that the rows of a matrix don't cancel each other.
@@ -34,15 +34,15 @@ def roundoff_of(operator: str, result: Tensor) -> float:
 
 def jitter(result: Tensor, roundoff: float) -> None:
     """Add a random relative error of at most `roundoff` to each element, in place."""
-    for part in _parts(result):
-        part.addcmul_(part, torch.rand_like(part).sub_(0.5), value=2 * roundoff)
+    for chunk in _chunks(result):
+        chunk.addcmul_(chunk, torch.rand_like(chunk).sub_(0.5), value=2 * roundoff)
 
 
-def _parts(tensor: Tensor) -> tuple[Tensor, ...]:
+def _chunks(tensor: Tensor) -> tuple[Tensor, ...]:
     """Split a large tensor into at most 16 views, to keep temporary tensors small."""
-    if tensor.numel() <= PART:
+    if tensor.numel() <= CHUNK_ELEMENTS:
         return (tensor,)
-    count = min(-(-tensor.numel() // PART), 16)
+    count = min(-(-tensor.numel() // CHUNK_ELEMENTS), 16)
     return tensor.chunk(count, next((dim for dim, size in enumerate(tensor.shape) if size >= count), 0))
 
 
@@ -61,7 +61,7 @@ def error_of(found: Tensor, expected: Tensor, scale: float = 0.0) -> float:
         return abs(float(found) - float(expected)) / max(abs(float(expected)), SMALL_COUNT)
     norms = []
     dtype = torch.promote_types(expected.dtype, torch.float32)
-    for a, b in zip(_parts(found), _parts(expected), strict=True):
+    for a, b in zip(_chunks(found), _chunks(expected), strict=True):
         is_mask = (a == b) & (b.abs() >= 1e4)  # masks make logits very small or infinite
         a = a.masked_fill(is_mask, 0).to(dtype)
         b = b.masked_fill(is_mask, 0).to(dtype)

@@ -124,40 +124,42 @@ class Sandbox:
             self._watch = Watch(self.layers, self._copies)
             yield
 
-    def run(self, leaves: Sequence[Any], how: How) -> Run:
+    def run(self, leaves: Sequence[Any], options: How) -> Run:
         """Run the module on these flattened arguments. Its own errors propagate.
 
         Raises:
             Contradicted: If it has side effects or unsupported outputs.
         """
-        if how.seeds is not None or self._needs_graph or not self._precision.records:
-            return self._run(leaves, how)
+        if options.seeds is not None or self._needs_graph or not self._precision.records:
+            return self._run(leaves, options)
         try:
             # Dropping the saved tensors uses as little memory as `no_grad`, but the module still takes its training branches.
             with saved_tensors_hooks(lambda _: None, _needs_graph):
-                return self._run(leaves, how)
+                return self._run(leaves, options)
         except RuntimeError as error:
             if "saved" not in str(error):
                 raise
         self._needs_graph = True  # the module computes gradients inside its forward pass
-        return self._run(leaves, how)
+        return self._run(leaves, options)
 
-    def _run(self, leaves: Sequence[Any], how: How) -> Run:
+    def _run(self, leaves: Sequence[Any], options: How) -> Run:
         """Run the forward pass and the optional backward pass, look for side effects, and restore the script's state."""
         records = self._precision.records
         leaves = [each.detach().requires_grad_() if records and _has_gradient(each) else each for each in leaves]
         inputs = [each for each in leaves if records and _has_gradient(each)]
-        leaves = leaves if how.rows is None else cut_rows(leaves, how.cuts, how.rows)
+        leaves = leaves if options.rows is None else cut_rows(leaves, options.cuts, options.rows)
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
         given = take_apart(arguments)
         first = internals.next_node_number()
         gradients: dict[Tensor, Tensor] = {}
         others = take_apart((arguments[0][1:], arguments[1]))
-        observer = Observer(self._copies, [each for each in tensors_of(given) if each.dim()], how.chance, how.jitters)
+        observer = Observer(
+            self._copies, [each for each in tensors_of(given) if each.dim()], options.chance, options.jitters
+        )
         try:
             with captured([*self._trained, *inputs], gradients):
                 with self._precision.restored(), observer.observing():
-                    if how.repeats:
+                    if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
                 tree = take_apart(result, objects=True)
@@ -173,14 +175,14 @@ class Sandbox:
                     changed_arguments = has_changed(given, arguments)
                 if changed_arguments:
                     raise Contradicted(KEEPS)
-                if how.rows is None and not how.jitters:
+                if options.rows is None and not options.jitters:
                     if uses_foreign(results, [*self._trained, *tensors_of(given)], first, observer.has_made):
                         raise Contradicted(KEEPS)
-                    depends = dependencies(results) if how.seeds is not None else {}
+                    depends = dependencies(results) if options.seeds is not None else {}
                 if self._watch.has_changed():
                     raise Contradicted(KEEPS)
-                if how.seeds is not None and records:
-                    seeds = how.seeds(results, observer.seen)
+                if options.seeds is not None and records:
+                    seeds = options.seeds(results, observer.seen)
                     with observer.observing():
                         backward(results, seeds)
                     if self._watch.has_changed():
@@ -193,12 +195,14 @@ class Sandbox:
         finally:
             self.counters |= self._watch.counters()
             self._watch.restore()
-        is_odd = any(how.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values())
-        if observer.obstacle or is_odd:
+        has_unsupported_gradients = any(
+            options.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values()
+        )
+        if observer.obstacle or has_unsupported_gradients:
             raise Contradicted(observer.obstacle or KEEPS)
-        none = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
-        owners = () if how.seeds is None else (*self._trained, *inputs)
-        sums = fetch([folded(gradients[each]) if each in gradients else none for each in owners])
+        zeros = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
+        owners = () if options.seeds is None else (*self._trained, *inputs)
+        sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in owners])
         values = [each.detach().as_subclass(Tensor) for each in results]
         return Run(values, form, observer.seen, sums, fills, depends, twins_of(results))
 

@@ -66,15 +66,17 @@ class Trial:
             return Recipe(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
             for cuts, size in self._candidates(before):
-                ways = before.counts if before is not None and before.cuts == cuts else {}
-                recipe = self._try(Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), ways)
+                rules = before.counts if before is not None and before.cuts == cuts else {}
+                recipe = self._check_candidate(
+                    Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), rules
+                )
                 if recipe.obstacle in ("", ONE_ROW, *IMPURE):
                     return recipe._replace(counters=frozenset(sandbox.counters))
                 found.append(recipe)
         return found[0] if found else Recipe(ARGUMENTS)
 
-    def _run(self, leaves: Sequence[Any], how: How) -> Run:
-        return self._sandbox.run(leaves, how)
+    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+        return self._sandbox.run(leaves, options)
 
     def _candidates(self, before: Recipe | None) -> Iterator[tuple[dict[int, int], int]]:
         """Yield each candidate as (batch dimension by leaf index, batch size). The choice of the previous check comes first."""
@@ -93,14 +95,14 @@ class Trial:
         # A batch of one can be the second dimension of a sequence.
         yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
 
-    def _try(self, comparison: Comparison, ways: counts.Counts) -> Recipe:
-        """Check one candidate. `ways` holds the rules for weighting samples in a mean that earlier checks did not rule out."""
+    def _check_candidate(self, comparison: Comparison, rules: counts.Counts) -> Recipe:
+        """Check one candidate. `rules` holds the rules for weighting samples in a mean that earlier checks did not rule out."""
         recipe = Recipe(ARGUMENTS)
         is_cpu = self._sandbox.parameters[0].is_cpu
         try:
             run = comparison.begin()
             on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu and not is_cpu)
-            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=ways)
+            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=rules)
             recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
             if self._sandbox.counters and not comparison.repeats_results():
                 return recipe.refused(KEEPS)

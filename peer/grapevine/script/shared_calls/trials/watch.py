@@ -42,12 +42,12 @@ LIBRARIES: Final = (
 )
 #: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
 SCRATCH: Final = "bitsandbytes."
-SPOILED: Final = (
+CANNOT_UNDO: Final = (
     "the model modified a parameter or a large buffer during a sharded forward pass, and Grapevine can't undo that; "
     "make this change outside the forward pass, or use --split loader"
 )
 _CONTAINERS: Final = (dict, list, set, deque)
-_SWITCHES: Final = frozenset({bool, int, float, str, type(None)})
+_FLAG_TYPES: Final = frozenset({bool, int, float, str, type(None)})
 _MISSING: Final = object()
 #: The attributes that each module has.
 _USUAL: Final = frozenset(vars(nn.Module()))
@@ -86,10 +86,10 @@ class Watch:
         for value in copy_context().values():  # transformers collects the results of inner layers there
             if isinstance(value, _CONTAINERS):
                 self._add(value, 1)
-        for kind in {type(each) for each in (*layers, *objects)}:
-            self._add_class(kind, 0)
-        self._inside = Contents(self._held)
-        self._own = [each for each in layers if _own_classes(cast(type, type(each)))]
+        for cls in {type(each) for each in (*layers, *objects)}:
+            self._add_class(cls, 0)
+        self._contents = Contents(self._held)
+        self._script_layers = [each for each in layers if _script_classes(cast(type, type(each)))]
         self._containers = Containers(self._dicts, self._collections)
 
     def _add_layers(self, layers: Sequence[nn.Module]) -> None:
@@ -103,9 +103,9 @@ class Watch:
             for tensor in holder.values():
                 self._add(tensor, 2)
 
-    def _add_class(self, kind: type, depth: int) -> None:
+    def _add_class(self, cls: type, depth: int) -> None:
         """Watch the attributes and methods of a class that the script defines, except its constructor."""
-        for each in _own_classes(kind):
+        for each in _script_classes(cls):
             for name, value in vars(each).items():
                 if isinstance(value, (*_CONTAINERS, *KINDS)) and not name.startswith("__"):
                     self._add(value, 1)
@@ -120,7 +120,7 @@ class Watch:
         self._dicts.append(attributes)
         for name in filterfalse(skipped.__contains__, attributes):
             value = attributes[name]
-            if type(value) not in _SWITCHES:
+            if type(value) not in _FLAG_TYPES:
                 self._add(value, depth + 1)
 
     def _add(self, value: Any, depth: int) -> None:
@@ -149,20 +149,20 @@ class Watch:
                 self._collections.append(value)
             for item in list(value.values() if isinstance(value, dict) else value):
                 self._add(item, depth + 1)
-        elif isinstance(value, ModuleType) or not (depth == 1 or _own_classes(cast(type, type(value)))):
+        elif isinstance(value, ModuleType) or not (depth == 1 or _script_classes(cast(type, type(value)))):
             return
         elif isinstance(getattr(value, "__dict__", None), dict):
             self._add_attributes(value, (), depth)
 
     def _add_variables(self, function: FunctionType, depth: int) -> None:
         """Watch the global and closure variables that a function of the script uses, including those of the functions that it calls."""
-        if function in self._functions or depth > MAX_DEPTH or not _is_own(function.__code__.co_filename):
+        if function in self._functions or depth > MAX_DEPTH or not _is_script_file(function.__code__.co_filename):
             return
         self._functions.add(function)
         names = _names(function.__code__)
         spaces = [function.__globals__]
         modules = (each for each in map(function.__globals__.get, names) if type(each) is ModuleType)
-        spaces += [vars(each) for each in modules if _is_own(vars(each).get("__file__") or LIBRARIES[0])]
+        spaces += [vars(each) for each in modules if _is_script_file(vars(each).get("__file__") or LIBRARIES[0])]
         places: list[tuple[Any, str]] = [(space, name) for space in spaces for name in names if name in space]
         for place, name in (*places, *zip(function.__closure__ or (), function.__code__.co_freevars, strict=True)):
             value = _read(place, name)
@@ -179,13 +179,13 @@ class Watch:
         """
         attributes = self._containers.values
         values = (*arguments, *attributes, *[value for _, name, value in self._variables if name not in counters])
-        options = compress(values, map(_SWITCHES.__contains__, map(type, values)))
+        options = compress(values, map(_FLAG_TYPES.__contains__, map(type, values)))
         return hash(tuple([each if type(each) is str else not each for each in options]))
 
     def numbers(self, counters: Collection[str]) -> dict[Hashable, object]:
         """Return the numbers that the script's own modules can read, such as the epoch."""
         named = [((id(place), name), value) for place, name, value in self._variables if name not in counters]
-        named += [((id(layer), name), value) for layer in self._own for name, value in vars(layer).items()]
+        named += [((id(layer), name), value) for layer in self._script_layers for name, value in vars(layer).items()]
         return {name: value for name, value in named if type(value) in (int, float)}
 
     def counters(self) -> set[str]:
@@ -204,7 +204,7 @@ class Watch:
         return (
             not all(may_renew and is_renewed(*each) for each in self._containers.changes())
             or any(len(container) != length for container, length in self._lengths)
-            or self._inside.has_changed()
+            or self._contents.has_changed()
         )
 
     def undo_shard(self) -> None:
@@ -214,7 +214,7 @@ class Watch:
             ClusterError: If it modified a parameter or a large tensor, of which there is no copy.
         """
         if not self.restore():
-            raise ClusterError(SPOILED, ExitCode.REFUSED)
+            raise ClusterError(CANNOT_UNDO, ExitCode.REFUSED)
 
     def restore(self, *, only_modules: bool = False) -> bool:
         """Undo the changes, and return False if some were to parameters or large tensors, which can't be restored.
@@ -234,7 +234,7 @@ class Watch:
                     place.cell_contents = old
                 else:
                     place[name] = old
-        return self._inside.restore()
+        return self._contents.restore()
 
 
 def _read(place: dict[str, Any] | CellType, name: str) -> Any:
@@ -246,21 +246,21 @@ def _read(place: dict[str, Any] | CellType, name: str) -> Any:
     return _MISSING
 
 
-def _is_own(path: str) -> bool:
+def _is_script_file(path: str) -> bool:
     """Return whether a source file belongs to the script rather than to a library."""
     return not path.startswith(LIBRARIES) and "site-packages" not in path
 
 
 @lru_cache(MAX_CLASSES)
-def _is_skipped(kind: type) -> bool:
-    return issubclass(kind, (*PLAIN, nn.Module)) or str(kind.__module__).startswith(SCRATCH)
+def _is_skipped(cls: type) -> bool:
+    return issubclass(cls, (*PLAIN, nn.Module)) or str(cls.__module__).startswith(SCRATCH)
 
 
 @lru_cache(MAX_CLASSES)
-def _own_classes(kind: type) -> tuple[type, ...]:
+def _script_classes(cls: type) -> tuple[type, ...]:
     """Return those of a class and its bases that the script defines."""
-    files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in kind.__mro__)
-    return tuple(each for each, file in zip(kind.__mro__, files, strict=True) if file and _is_own(file))
+    files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in cls.__mro__)
+    return tuple(each for each, file in zip(cls.__mro__, files, strict=True) if file and _is_script_file(file))
 
 
 @cache
