@@ -1,4 +1,4 @@
-"""Connects shared calls to torch: it sees the calls of modules, the steps of optimizers, and the steps of a Trainer."""
+"""Connects the default engine to torch by intercepting forward passes, backward passes, optimizer steps and `Trainer` steps."""
 
 from __future__ import annotations
 
@@ -61,51 +61,70 @@ from grapevine.system.torch_internals import (
 )
 from grapevine.training.devices import has_streams, is_supported
 
-#: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
-MAX_KINDS = 64
-#: So many first calls of a model show whether the script changes weights between its backward pass and its step.
+#: The maximum number of call signatures per module. Additional ones run as they would without Grapevine.
+MAX_SIGNATURES = 64
+#: For this many forward passes of a new signature, check whether the script changes weights between `backward` and the optimizer step.
 WATCHED_CALLS = 3
-#: So many optimizers, each with its own backward pass, can make the first step together.
+#: Up to this many optimizers, each with its own backward pass, can share the first training step.
 MAX_OPTIMIZERS = 4
 
 
 class Hooks:
-    """connect: returns the interface to the protocol, when the script first needs it. on_first_step: called before the first training call.
-    has_trained: whether there has been one."""
+    """Patches torch so that the forward passes of an unchanged script can be sharded across peers.
+
+    Args:
+        connect: Returns the interface to the protocol. It is called when the script first needs the cluster.
+        group: The process group for all-reduces between the peers of this host.
+        network: The process group for all-reduces between hosts on a trusted network, if any.
+
+    Attributes:
+        on_first_step: Called before the first training forward pass.
+        has_trained: Whether a training forward pass has started.
+        is_active: Whether the hooks are in effect. False in forked children, such as data loader workers.
+        skipping: Avoids loading batches during a fast-forward, if set.
+        has_partial_loss: Whether `loss` covers only one of the step's backward passes, as with gradient accumulation.
+    """
 
     def __init__(self, connect: Callable[[], Exchanges], group: Group, network: TrustedNetwork | None = None) -> None:
         self.on_first_step: Callable[[], object] = lambda: None
         self.has_trained = False
         self.is_active = False
         self.skipping: Skipping | None = None
-        self._connect, self._group, self._network = connect, group, network
+        self._connect = connect
+        self._group = group
+        self._network = network
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
-        self._kinds: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
-        self._unread, self._replays = UnreadCalls(), Replays()
+        self._signatures: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
+        self._unread = UnreadCalls()
+        self._replays = Replays()
         self._admission = Admission()
         self._placeholders = Placeholders()
         self._updates = SkippedUpdates(self._placeholders)
-        self._weights: bytes | None = None  # samples, after the last backward pass
-        self._is_new = False  # the kind of the last call
+        self._weights: bytes | None = None  # a few elements of the weights, read after the last backward pass
+        self._is_new = False  # whether the last forward pass was among the first WATCHED_CALLS of its signature
         self._loss: Tensor | None = None
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
-        self._knows_trainer = False
+        self._is_trainer_patched = False
         self._step_began_at = 0.0
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
-        self._has_pass: bool | None = None  # since the last step of a script without an optimizer; None: never
-        self._num_passes = 0  # since the last step of an optimizer
-        self._last_pass: tuple[Stopwatch, float] | None = None  # of whole calls, and the seconds of the host in it
-        self.has_partial_loss = False  # whether `loss` is that of one of several backward passes
+        # Without an optimizer: whether `backward` ran since the last step. None if it never ran.
+        self._has_pass: bool | None = None
+        self._num_passes = 0  # since the last optimizer step
+        # The device timer and the host time in seconds of the last replicated backward pass.
+        self._last_pass: tuple[Stopwatch, float] | None = None
+        self.has_partial_loss = False
 
     @property
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
+        """The engine's main components. The first access connects to the daemon."""
         if self._parts is None:
             exchanges = self._connect()
             pending = PendingGradients(exchanges, self._group, self._network, self._placeholders)
-            self._parts = exchanges, pending, FastForward(exchanges)
-            self._parts[2].before_load = self._end_fast_forward
-            self._patches.callback(self._parts[2].close_progress)
+            fast_forward = FastForward(exchanges)
+            self._parts = exchanges, pending, fast_forward
+            fast_forward.before_load = self._end_fast_forward
+            self._patches.callback(fast_forward.close_progress)
         return self._parts
 
     @property
@@ -114,16 +133,17 @@ class Hooks:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Share the calls inside a `with` block."""
-        os.register_at_fork(after_in_child=self._stop) if hasattr(os, "register_at_fork") else None
+        """Install the hooks for the duration of a `with` block."""
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._stop)
         with self._patches as patches:
-            patches.enter_context(patched(nn.Module, "__call__", self._calling))
-            patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
-            patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
+            patches.enter_context(patched(nn.Module, "__call__", self._wrap_module_call))
+            patches.enter_context(patched(torch.autograd, "backward", self._wrap_backward))
+            patches.enter_context(patched(GradScaler, "scale", self._wrap_scale))
             patches.enter_context(gradient_shortcuts(self._placeholders))
-            patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
-            patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
-            patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
+            patches.enter_context(replaced_code("get_total_norm", partial(self._wrap_with_logging, "norm")))
+            patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._wrap_with_logging, "overflow")))
+            patches.enter_context(patched(DataLoader, "__init__", self._wrap_loader_init))
             patches.enter_context(seen_reads(self.current_reads))
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
@@ -137,8 +157,11 @@ class Hooks:
     def _stop(self) -> None:
         self.is_active = False
 
-    def _is_outside(self) -> bool:
-        """Return whether the script's own code runs now, in a process that shares its calls."""
+    def _should_intercept(self) -> bool:
+        """Return whether the hooks apply now: they are active, and the training thread runs script code rather than engine code.
+
+        Until training starts, any thread that gets here with gradients enabled becomes the training thread.
+        """
         if not self.is_active:
             return False
         if self._parts is None:
@@ -156,110 +179,135 @@ class Hooks:
         return self.is_active and exchanges.link.is_idle and exchanges.is_outside() and not exchanges.is_nested
 
     def current_reads(self) -> Reads | None:
-        if self._parts is None or not (self.has_trained and self._is_outside()) or self._parts[0].is_nested:
+        """Return the log for tensor values that the script reads, or None if reads are not logged at this point."""
+        if self._parts is None or not (self.has_trained and self._should_intercept()):
             return None
-        return self._parts[2].reads
+        exchanges, _, fast_forward = self._parts
+        return None if exchanges.is_nested else fast_forward.reads
 
     def current_skipping(self) -> Skipping | None:
-        """Batches are logged wherever reads are."""
+        """Return the batch skipper, or None if batches are not logged at this point. They are logged wherever tensor reads are."""
         return None if self.current_reads() is None else self.skipping
 
-    # calls
+    # Forward passes
 
-    def _calling(self, call: Method) -> Method:
+    def _wrap_module_call(self, call: Method) -> Method:
+        """Return the replacement for `nn.Module.__call__`, which routes forward passes through the engine."""
+
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
-            if torch.compiler.is_compiling() or not self._is_outside() or not _can_be_shared(module):
+            if torch.compiler.is_compiling() or not self._should_intercept() or not _is_supported_module(module):
                 return call(module, *args, **options)
-            if self.skipping is not None and (placeholders := self.skipping.placeholders_in((args, options))):
-                with passed_to_model(placeholders):
-                    return __call__(module, *args, **options)
-            if (scope := join_scope()) is not None and not scope.shares_call(module):
-                if scope.has_trained_part(module):  # the calls of this part are shared
+            if self.skipping is not None:
+                placeholders = self.skipping.placeholders_in((args, options))
+                if placeholders:
+                    with passed_to_model(placeholders):
+                        return __call__(module, *args, **options)
+            scope = join_scope()
+            if scope is not None and not scope.shares_call(module):
+                if scope.has_trained_part(module):  # this hook intercepts the trained submodule instead
                     return call(module, *args, **options)
                 return self._call_privately(scope, call, module, args, options)
-            if (work := self._work(module, args, options)) is None:
+            if (work := self._prepare_call(module, args, options)) is None:
                 return call(module, *args, **options)
             with self._admission.inside(module):
-                return self._carry_out(work)
+                return self._run_call(work)
 
         return __call__
 
     def _call_privately(
         self, scope: JoinScope, call: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
-        """Compute the call of a model outside the scope of `grapevine.join`, without sending or logging anything."""
+        """Run the forward pass of a model outside the scope of `grapevine.join`, without sending or logging anything."""
         exchanges = self.parts[0]
         leaves = tree_leaves((args, options))
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
-            args, options = tree_map_only(LazyResult, LazyResult.whole, (args, options))
+            args, options = tree_map_only(LazyResult, LazyResult.materialize, (args, options))
         exchanges.drift.see_whole_call()
         with exchanges.inside("script"):
             result = call(module, *args, **options)
             scope.record_results(leaves, tree_leaves(result))
         return result
 
-    def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
-        given, arguments = (args, options), None
+    def _prepare_call(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
+        """Find the call signature of a forward pass, and run its shardability check if one is due.
+
+        Returns:
+            The forward pass, ready to run, or None if the engine does not handle it.
+        """
+        given = args, options
+        arguments = None
         with suppress(Opaque):
             arguments = take_apart(given)
         leaves = [] if arguments is None else arguments.leaves
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
-            args, options = given = tree_map_only(LazyResult, LazyResult.whole, given)
+            args, options = given = tree_map_only(LazyResult, LazyResult.materialize, given)
             arguments = take_apart(given)
         is_training = torch.is_grad_enabled() and any(
             getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
         )
-        key = module.training, is_training, arguments and _pattern(arguments)
+        key = module.training, is_training, arguments and _argument_pattern(arguments)
         subclasses = _subclasses(arguments)
-        kind = self._kinds.get(id(module), {}).get((key, subclasses))
-        if (kind := kind or self._new_kind(module, key, subclasses, is_training=is_training)) is None:
+        kind = self._signatures.get(id(module), {}).get((key, subclasses))
+        if kind is None:
+            kind = self._new_signature(module, key, subclasses, is_training=is_training)
+        if kind is None:
             return None
-        exchanges, pending, forward = self.parts
+        exchanges, pending, fast_forward = self.parts
         arguments = arguments and unwrapped(arguments)
         work = ModuleCall(
             exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
         )
         kind.costs.num_calls += 1
-        work.is_far_behind = forward.is_far_behind
+        work.is_far_behind = fast_forward.is_far_behind
         if arguments is None:
             kind.recipe = Recipe(ARGUMENTS)
         elif work.is_trial_due:
-            self._begin(work)
+            self._begin_training(work)
             work.run_due_trial(self._admission)
         return work
 
-    def _new_kind(
+    def _new_signature(
         self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
     ) -> Kind | None:
+        """Register a new call signature.
+
+        Args:
+            owner: The module or the trainer that is called.
+            key: Distinguishes the signatures of this owner.
+            subclasses: Describes the tensor subclasses among the arguments.
+            is_training: Whether the call records an autograd graph.
+            model: The model, if the owner is a trainer.
+
+        Returns:
+            The signature, or None if the parameters are uninitialized or the owner has too many signatures.
+        """
         parameters = list((model or owner).parameters())
-        if (
-            any(is_lazy(each) or each.is_meta for each in parameters)
-            or len(self._kinds.get(id(owner), ())) >= MAX_KINDS
-        ):
+        is_uninitialized = any(is_lazy(each) or each.is_meta for each in parameters)
+        if is_uninitialized or len(self._signatures.get(id(owner), ())) >= MAX_SIGNATURES:
             return None
-        exchanges, _, forward = self.parts
-        if id(owner) not in self._kinds:
+        exchanges, _, fast_forward = self.parts
+        if id(owner) not in self._signatures:
             refuse_other_parallelism(model or owner)
-            weakref.finalize(owner, self._kinds.pop, id(owner), None)
-        forward.modules.forget_dead()  # a script can create a loss module in each step
-        forward.modules.add(model or owner)
+            weakref.finalize(owner, self._signatures.pop, id(owner), None)
+        fast_forward.modules.forget_dead()  # a script can create a loss module in each step
+        fast_forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
-        # Subclasses are part of the number only where they tell two kinds apart, because the numbers in older checkpoints lack them.
-        is_variant = any(other == key for other, _ in self._kinds.get(id(owner), ()))
+        # The hash includes tensor subclasses only if they distinguish two signatures, because the hashes in older checkpoints lack them.
+        is_variant = any(other == key for other, _ in self._signatures.get(id(owner), ()))
         number = number_of(label, [tuple(each.shape) for each in parameters], (key, subclasses) if is_variant else key)
         kind = Kind(number, label, exchanges.gain.steps)
         trained = [each for each in parameters if each.requires_grad and is_training]
         kind.is_first = not any(
-            each.costs.trained_bytes or not trained for each in self._kinds.get(id(owner), {}).values()
+            each.costs.trained_bytes or not trained for each in self._signatures.get(id(owner), {}).values()
         )
         kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
         kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
-        self._kinds.setdefault(id(owner), {})[key, subclasses] = kind
-        exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
+        self._signatures.setdefault(id(owner), {})[key, subclasses] = kind
+        exchanges.gain.kinds = [*(each for kinds in self._signatures.values() for each in kinds.values())]
         return kind
 
-    def _begin(self, work: Work) -> None:
-        """Meet the other machines before the first training call."""
+    def _begin_training(self, work: Work) -> None:
+        """Rendezvous with the other peers before the first training forward pass."""
         if work.is_training and not self.has_trained:
             self.has_trained = True
             self.on_first_step()
@@ -269,24 +317,25 @@ class Hooks:
             if not work.exchanges.is_exact:
                 work.exchanges.gain.sheet.enter("fast_forward")
 
-    def _carry_out(self, work: Work) -> Any:
-        exchanges, pending, forward = self.parts
-        self._begin(work)
+    def _run_call(self, work: Work) -> Any:
+        """Give a forward pass its position in the replicated log, run it, and return its result."""
+        exchanges, pending, fast_forward = self.parts
+        self._begin_training(work)
         self._watch_compiler()
         pending.limit()
         self._is_new = work.kind.costs.num_calls <= WATCHED_CALLS
         if work.is_training:
             self._unread.before_training_call()
         position = exchanges.next_position(is_training=work.is_training)
-        if work.is_training and not forward.optimizers.all() and not exchanges.is_nested:
+        if work.is_training and not fast_forward.optimizers.all() and not exchanges.is_nested:
             self._begin_step_without_optimizer()
-        forward.before_call(position, is_between_passes=not pending)
+        fast_forward.before_call(position, is_between_passes=not pending)
         return carry_out(work, position)
 
-    # steps
+    # Backward passes and optimizer steps
 
     def _begin_step_without_optimizer(self) -> None:
-        """Count a training call as a step, unless the script uses `backward` and has not called it since the last one."""
+        """Count a training forward pass as a step, unless the script uses `backward` and did not call it since the last step."""
         if self._has_pass is not False:
             gain = self.parts[0].gain
             gain.steps += 1
@@ -296,22 +345,28 @@ class Hooks:
 
     def _forget_steps_without_optimizer(self) -> None:
         """Count only optimizer steps. If the first forward pass runs in a closure, as in Lightning, `_before_step` misses that step."""
-        exchanges, _, forward = self.parts
-        if not forward.optimizers.all():
+        exchanges, _, fast_forward = self.parts
+        if not fast_forward.optimizers.all():
             exchanges.gain.steps = 1 if self._stepped else 0
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
+        """Finish the all-reduce before the optimizer changes the weights. During a fast-forward, arrange to skip the update.
+
+        Returns:
+            Replacement arguments for `Optimizer.step`, or None to keep them.
+        """
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
-            exchanges, pending, forward = self._parts
-            # Rows that are computed again need the weights of their call.
-            pending.is_eager |= self._weights is not None and self._weights != self._sample_weights()
+            exchanges, pending, fast_forward = self._parts
+            # Recomputing a shard needs the weights of its forward pass. If the script changes them early, all-reduce after each `backward`.
+            if self._weights is not None and self._weights != self._sample_weights():
+                pending.is_eager = True
             self._weights = None
             pending.step()
             pending.compressing.see_step(optimizer)
             self._replays.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             self._forget_steps_without_optimizer()
-            forward.before_step(optimizer)
+            fast_forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
             if not exchanges.is_exact:
                 return self._updates.before_step(optimizer, args, options)
@@ -319,136 +374,173 @@ class Hooks:
         return None
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+        """Count and time an optimizer step, and give recovery a chance to save or load the training state."""
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
-            exchanges, _, forward = self._parts
+            exchanges, _, fast_forward = self._parts
             self._updates.after_step()
-            if exchanges.link.view.plan.teams and not all(
-                each.is_cpu for each in optimizer.param_groups[0]["params"][:1]
-            ):
+            is_sharding = bool(exchanges.link.view.plan.teams)
+            if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
                 exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
             if exchanges.is_exact:
                 exchanges.gain.sheet.enter("script")
             self._forget_steps_without_optimizer()
-            exchanges.gain.steps += self._begins_step(optimizer)
-            self._stepped[optimizer], self._num_passes = exchanges.gain.steps, 0
+            if self._begins_step(optimizer):
+                exchanges.gain.steps += 1
+            self._stepped[optimizer] = exchanges.gain.steps
+            self._num_passes = 0
             exchanges.gain.step()
             with exchanges.gain.sheet.on("sharing"):
-                forward.after_step(optimizer)
+                fast_forward.after_step(optimizer)
 
     def _allocate_gradients(self) -> None:
+        """Replace the placeholder gradients of a fast-forward with real tensors."""
         if self._placeholders.is_used:
             self._placeholders.allocate(
                 each for module in self.parts[2].modules.alive() for each in module.parameters()
             )
 
     def _end_fast_forward(self) -> None:
+        """Drop the placeholders and caches of a fast-forward, before the training state is loaded."""
         self._allocate_gradients()
         self._placeholders.clear()
         for kind in self.parts[0].gain.kinds:
             kind.inventory = None
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
-        """Several optimizers make one step together, until one of them repeats. A later new optimizer begins another training."""
-        steps = self.parts[0].gain.steps
+        """Return whether this optimizer step counts as a new training step.
+
+        Several optimizers share one training step until one of them steps again. An optimizer that first appears later starts a new
+        training phase.
+        """
+        exchanges, _, fast_forward = self.parts
+        steps = exchanges.gain.steps
         if optimizer in self._stepped:
             return self._stepped[optimizer] == steps
-        is_later = steps > 1 or len(self.parts[2].optimizers.all()) > MAX_OPTIMIZERS
+        is_later = steps > 1 or len(fast_forward.optimizers.all()) > MAX_OPTIMIZERS
         return not steps or (is_later and self._num_passes > 0)
 
     @contextmanager
-    def _timed_pass(self, loss: Any) -> Iterator[None]:
-        """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
-        gain = self.parts[0].gain
-        self.has_partial_loss, self._num_passes = self._num_passes > 0, self._num_passes + 1
-        if self._has_pass is None and not self.parts[2].optimizers.all():
+    def _timed_backward(self, loss: Any) -> Iterator[None]:
+        """Time a backward pass, and attribute it to the step's most expensive replicated forward pass. Sharded passes time themselves."""
+        exchanges, _, fast_forward = self.parts
+        gain = exchanges.gain
+        self.has_partial_loss = self._num_passes > 0
+        self._num_passes += 1
+        if self._has_pass is None and not fast_forward.optimizers.all():
             gain.steps = min(gain.steps, 1)  # the earlier calls have only built the model, as in Keras
         self._has_pass = True
         if not gain.whole_calls:
             yield
             return
-        before, queued = gain.sheet.read(), 0.0
+        before = gain.sheet.read()
+        queued = 0.0
         account = max(map(whole_account, gain.whole_calls), key=before.__getitem__)
         is_queued = type(loss) is Tensor and has_streams(loss.device)
-        began, stopwatch = time.monotonic(), Stopwatch(loss.device) if is_queued else None
+        began = time.monotonic()
+        stopwatch = Stopwatch(loss.device) if is_queued else None
         with gain.sheet.on(account):
             yield
         if stopwatch is not None:
             stopwatch.stop()
-            # Reading this stopwatch would wait for the device, so the pass before stands for this one.
-            if self._last_pass is not None and self._last_pass[0].has_ended():
-                gain.sheet.queue(account, queued := max(self._last_pass[0].seconds() - self._last_pass[1], 0.0))
+            # Reading this stopwatch would synchronize the device, so use the previous pass as an estimate.
+            if self._last_pass is not None:
+                last_stopwatch, host_seconds = self._last_pass
+                if last_stopwatch.has_ended():
+                    queued = max(last_stopwatch.seconds() - host_seconds, 0.0)
+                    gain.sheet.queue(account, queued)
             self._last_pass = stopwatch, time.monotonic() - began
         gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
 
-    def _seeing_loss(self, backward: Method) -> Method:
-        def new(tensors: Any, *args: Any, **options: Any) -> Any:
+    def _wrap_backward(self, backward: Method) -> Method:
+        """Return the replacement for `torch.autograd.backward`, which logs the loss and times the pass."""
+
+        def hooked_backward(tensors: Any, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
                 return backward(tensors, *args, **options)
             if not self._is_scaled:
                 self._log_loss(tensors)
             self._is_scaled = False
-            # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
-            with torch.autograd.set_multithreading_enabled(False), self._timed_pass(tensors):
+            # A sharded backward pass swaps `.grad` temporarily. A device's autograd thread must not run other nodes meanwhile.
+            with torch.autograd.set_multithreading_enabled(False), self._timed_backward(tensors):
                 backward(tensors, *args, **options)
             self._weights = self._sample_weights() if self._is_new else None
-            if self._is_new and not self._parts[2].optimizers.all():  # no step has shown yet whether the weights stay
-                self._parts[1].add_up()
-            return self._parts[1].after_backward()
+            _, pending, fast_forward = self._parts
+            # Before the first optimizer step, it is unknown whether the script changes weights early.
+            if self._is_new and not fast_forward.optimizers.all():
+                pending.add_up()
+            return pending.after_backward()
 
-        return new
+        return hooked_backward
 
     def _sample_weights(self) -> bytes:
+        """Return a few elements of the weights, as a cheap way to detect changes."""
         parameters = [each for module in self.parts[2].modules.alive() for each in module.parameters()]
         return array("d", fingerprint((), parameters, ()).weights).tobytes()
 
     def _log_loss(self, loss: Any) -> None:
-        """A loss can contain a penalty on the weights, which are old in a fast-forward."""
+        """Log a scalar loss. A fast-forwarding peer can't recompute it, because it may include a penalty on that peer's stale weights."""
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
-            exchanges, loss = self.parts[0], plain_alias(loss)
+            exchanges = self.parts[0]
+            loss = plain_alias(loss)
             self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
-            if self.has_trained and self._is_outside():
+            if self.has_trained and self._should_intercept():
                 log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
 
     def _watch_compiler(self) -> None:
-        """This is repeated for each call, because the compiler is imported late and `torch.compiler.reset` removes its callbacks."""
+        """Register a callback with `torch.compile`, and keep it from tracing lazy outputs.
+
+        This runs for every forward pass, because the compiler is imported late and `torch.compiler.reset` removes its callbacks.
+        """
         compiler = loaded_compiler()
         if compiler is not None and self._before_compiling not in compiler.start_callbacks():
             compiler.on_start(self._before_compiling)
             compiler.untraced_classes().add(LazyResult)
 
     def _before_compiling(self, *_: object) -> None:
-        """Compiled code outside the calls, such as the step of an optimizer, can read `.grad` unnoticed."""
+        """All-reduce eagerly from now on, because compiled script code, such as an optimizer step, can read `.grad` unnoticed."""
         if self.is_active and self._parts is not None and self._parts[0].is_outside():
-            self._parts[1].is_eager = True
-            self._parts[1].add_up()
+            _, pending, _ = self._parts
+            pending.is_eager = True
+            pending.add_up()
             self._allocate_gradients()
 
-    def _logging(self, name: str, compute: Method) -> Method:
-        """A machine that fast-forwards has no gradients. But scripts record their norm, and skip the steps in which they overflow."""
+    def _wrap_with_logging(self, name: str, compute: Method) -> Method:
+        """Wrap a function of the gradients so that its result is logged under `name`.
 
-        def new(*args: Any, **options: Any) -> Any:
+        A fast-forwarding peer has no gradients, but scripts record the gradient norm and skip steps whose gradients overflow.
+        """
+
+        def compute_and_log(*args: Any, **options: Any) -> Any:
             result = compute(*args, **options)
-            if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside() or is_transformed():
+            if (
+                torch.compiler.is_compiling()
+                or not self.has_trained
+                or not self._should_intercept()
+                or is_transformed()
+            ):
                 return result
             exchanges = self.parts[0]
             log(exchanges, exchanges.next_position(), name, result, is_training=True)
             return result
 
-        return new
+        return compute_and_log
 
-    def _seeing_scaler(self, scale: Method) -> Method:
-        def new(scaler: GradScaler, outputs: Any) -> Any:
+    def _wrap_scale(self, scale: Method) -> Method:
+        """Return the replacement for `GradScaler.scale`, which tracks the scaler and logs the unscaled loss."""
+
+        def hooked_scale(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
-                self._parts[2].scalers.add(scaler)
-                if self._parts[0].ratio:
-                    with self._parts[0].inside():
-                        self._parts[1].compressing.scale = scaler.get_scale()
-                if self._parts[0].is_outside():
+                exchanges, pending, fast_forward = self._parts
+                fast_forward.scalers.add(scaler)
+                if exchanges.ratio:
+                    with exchanges.inside():
+                        pending.compressing.scale = scaler.get_scale()
+                if exchanges.is_outside():
                     self._log_loss(outputs)
                     self._is_scaled = True
             return scale(scaler, outputs)
 
-        return new
+        return hooked_scale
 
     @property
     def loss(self) -> float | None:
@@ -456,64 +548,81 @@ class Hooks:
         return None if self._loss is None else float(self._loss)
 
     def show_loss(self, loss: float) -> None:
-        self._loss, self.has_partial_loss = torch.tensor(loss, device="cpu"), False
+        """Report a loss that the script passed explicitly, instead of that of the last backward pass."""
+        self._loss = torch.tensor(loss, device="cpu")
+        self.has_partial_loss = False
 
-    # Trainer
+    # Hugging Face's Trainer
 
-    def _finding_trainer(self, make: Method) -> Method:
-        """A Trainer makes a loader before it trains, and has been imported by then."""
+    def _wrap_loader_init(self, make: Method) -> Method:
+        """Return the replacement for `DataLoader.__init__`, which patches `Trainer` if the script imported it.
 
-        def new(loader: Any, *args: Any, **options: Any) -> None:
+        A `Trainer` always creates a loader before it trains, so Grapevine does not need to import transformers itself.
+        """
+
+        def hooked_init(loader: Any, *args: Any, **options: Any) -> None:
             trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
-            if self.is_active and not self._knows_trainer and hasattr(trainer, "get_batch_samples"):
-                self._knows_trainer = True
-                self._patches.enter_context(patched(trainer, "get_batch_samples", self._dealing))
+            if self.is_active and not self._is_trainer_patched and hasattr(trainer, "get_batch_samples"):
+                self._is_trainer_patched = True
+                self._patches.enter_context(patched(trainer, "get_batch_samples", self._wrap_get_batch_samples))
             make(loader, *args, **options)
 
-        new.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
-        return new
+        hooked_init.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
+        return hooked_init
 
-    def _dealing(self, read: Method) -> Method:
-        def new(trainer: Any, *args: Any, **options: Any) -> Any:
+    def _wrap_get_batch_samples(self, read: Method) -> Method:
+        """Return the replacement for `Trainer.get_batch_samples`, which prepares to distribute the step's micro-batches."""
+
+        def get_batch_samples(trainer: Any, *args: Any, **options: Any) -> Any:
             samples = read(trainer, *args, **options)
-            if self._is_outside() and is_worth_dealing(trainer) and samples[0] and "training_step" not in vars(trainer):
-                trainer.training_step = self._collecting(trainer, len(samples[0]))
+            if (
+                self._should_intercept()
+                and is_worth_dealing(trainer)
+                and samples[0]
+                and "training_step" not in vars(trainer)
+            ):
+                trainer.training_step = self._collecting_training_step(trainer, len(samples[0]))
             return samples
 
-        return new
+        return get_batch_samples
 
-    def _collecting(self, trainer: Any, count: int) -> Method:
-        """Return a `training_step` for one step. It returns the loss of all micro-batches with the last one."""
-        step, batches = trainer.training_step, list[tuple[Any, ...]]()
+    def _collecting_training_step(self, trainer: Any, count: int) -> Method:
+        """Return a `training_step` that collects `count` micro-batches. Its last call runs them all and returns their total loss."""
+        step = trainer.training_step
+        batches: list[tuple[Any, ...]] = []
 
         def training_step(model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
             batches.append((model, inputs, num_items_in_batch))
             if len(batches) < count and not trainer.accelerator.sync_gradients:
                 return torch.zeros((), device=trainer.args.device)
             del trainer.training_step
-            kind = self._kinds.get(id(trainer), {}).get(("step", ()))
-            if kind is None and ((scope := join_scope()) is None or scope.shares_call(model)):
-                kind = self._new_kind(trainer, "step", is_training=True, model=model)
-            if kind is None or not self._is_outside():
+            kind = self._signatures.get(id(trainer), {}).get(("step", ()))
+            if kind is None:
+                scope = join_scope()
+                if scope is None or scope.shares_call(model):
+                    kind = self._new_signature(trainer, "step", is_training=True, model=model)
+            if kind is None or not self._should_intercept():
                 return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
             exchanges, pending, _ = self.parts
             kind.costs.num_calls += 1
-            loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
-            self._loss, self.has_partial_loss = loss.detach(), False
+            loss: Tensor = self._run_call(TrainerStep(exchanges, pending, kind, trainer, step, batches))
+            self._loss = loss.detach()
+            self.has_partial_loss = False
             return loss
 
         return training_step
 
 
-def _can_be_shared(module: nn.Module) -> bool:
+def _is_supported_module(module: nn.Module) -> bool:
+    """Return whether the module has parameters on a supported device, and torch is not tracing or transforming it."""
     first = next(module.parameters(), None)
     return (
         isinstance(first, nn.Parameter) and (first.is_cpu or is_supported(first.device.type)) and not is_transformed()
     )
 
 
-def _pattern(arguments: Tree) -> tuple[object, ...]:
-    """Return what the calls of one kind have in common: containers, options, and which dimensions of the tensors can be their rows."""
+def _argument_pattern(arguments: Tree) -> tuple[object, ...]:
+    """Return the arguments' part of a call signature: their structure, flags, dtypes and possible batch dimensions."""
     sizes = next(
         (leaf.shape[:2] for leaf in arguments.leaves if isinstance(leaf, Tensor) and leaf.dim() and not leaf.is_nested),
         (),
@@ -529,7 +638,7 @@ def _pattern(arguments: Tree) -> tuple[object, ...]:
 
 
 def _subclasses(arguments: Tree | None) -> tuple[object, ...]:
-    """Return the classes and attribute names of the arguments that are not plain tensors, with their places."""
+    """Return the leaf index, class and per-sample attributes of each tensor argument that is not a plain tensor."""
     if arguments is None:
         return ()
     return tuple((place, each.signature(arguments.leaves[place])) for place, each in arguments.metadata.items())

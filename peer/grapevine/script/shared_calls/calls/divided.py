@@ -1,11 +1,12 @@
-"""A divided call of a module, as one node in the script's autograd graph.
+"""Represents a sharded forward pass in the script's autograd graph, and runs its backward pass.
 
-The forward pass computes this machine's shards, each with a graph of its own. The backward pass gets the gradients of the whole results,
-which are the same on all machines, and goes back through these graphs. Any other shard can be computed again at any time, because the
-call keeps its whole arguments and its random seed.
+Each of this peer's shards has a private autograd graph. The backward pass receives the gradients of the full-batch outputs, which
+are equal on all peers, and backpropagates their slices through the private graphs. The full arguments and the random seed are kept,
+so this peer can recompute any other shard if its owner fails or is late.
 
-If one result depends on another one, the script's graph has an edge between the two. It carries nothing, unless the script looks at the
-gradient of the earlier result. Then each machine computes all shards."""
+If one output depends on another, as a loss depends on logits, the script's graph has an edge between them. That edge carries no
+gradient unless the script inspects the gradient of the earlier output. In that case every peer computes all shards.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
 from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.graphs import backward
-from grapevine.script.shared_calls.tensors.rows import take_rows
+from grapevine.script.shared_calls.tensors.rows import slice_samples
 from grapevine.system.torch_internals import (
     as_plain_tensors,
     backward_keeps_graph,
@@ -36,8 +37,14 @@ from grapevine.system.torch_internals import (
 
 
 class Output(NamedTuple):
-    """A result of a divided call, or a function of one. select: returns it for a shard. dim: that of its rows; negative: the shards are
-    added up with `weights`, or with 1 if they are not in there. fill: the value of its elements in a fast-forward."""
+    """Describes how to assemble an output of a sharded forward pass, or a tensor derived from one.
+
+    Attributes:
+        select: Returns a shard's contribution.
+        dim: The batch dimension, along which the contributions are concatenated. If it is negative, they are summed.
+        weights: The weight of each shard in that sum, by sample range. The default is 1.
+        fill: The placeholder value of its elements during a fast-forward.
+    """
 
     select: Callable[[Shard], Tensor]
     dim: int
@@ -45,22 +52,38 @@ class Output(NamedTuple):
     fill: float = 0.0
 
 
-_Seeds = Sequence[tuple[Output, Tensor]]
+_GradOutputs = Sequence[tuple[Output, Tensor]]
 
 
-class _Pass:
-    """One backward pass of the script. seeds: the gradients of results so far. shards, aliases: of `_whole`, if it was needed."""
+class _BackwardState:
+    """The state of one backward pass of the script.
+
+    Attributes:
+        number: Autograd's id of the pass.
+        grad_outputs: The outputs that received a gradient so far, each with that gradient.
+        shards: All shards, if this peer had to recompute them.
+        aliases: The views of the differentiable arguments and trainable parameters from which it recomputed them.
+    """
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.seeds: list[tuple[Output, Tensor]] = []
+        self.grad_outputs: list[tuple[Output, Tensor]] = []
         self.shards: list[Shard] = []
         self.aliases: list[Tensor] = []
 
 
 class DividedCall:
-    """sources: the machine that has computed each shard, by its rows; none if each machine needs all shards.
-    pieces: the rows of all shards. large_results: each `LazyResult` of this call."""
+    """A completed sharded forward pass, which can gather its outputs and run its backward pass.
+
+    Attributes:
+        exchanges: The interface to the other peers.
+        kind: The call signature.
+        shards: Computes any shard on this peer.
+        sources: The peer that computed each shard, by sample range. Empty if every peer computes all shards.
+        pieces: The sample ranges of all shards.
+        large_results: Weak references to the outputs that are a `LazyResult`.
+        was_exact: Whether this peer had current weights during the forward pass, rather than fast-forwarding.
+    """
 
     def __init__(
         self,
@@ -71,29 +94,40 @@ class DividedCall:
         sources: Mapping[range, int],
         pieces: Sequence[range],
     ) -> None:
-        self.exchanges, self.kind, self.shards, self.sources = exchanges, kind, shards, sources
+        self.exchanges = exchanges
+        self.kind = kind
+        self.shards = shards
+        self.sources = sources
         self.pieces = pieces
-        self._pass = _Pass(-1)
+        self._pass = _BackwardState(-1)
         self.large_results: list[weakref.ref[Any]] = []
         self.was_exact = exchanges.is_exact
         self._pending = pending
-        self._rows: Division = {}
-        for rows, machine in sorted(sources.items(), key=lambda pair: pair[1]):
-            self._rows[machine] = self._rows.get(machine, 0) + len(rows)
+        self._shard_sizes: Division = {}
+        for rows, peer in sorted(sources.items(), key=lambda pair: pair[1]):
+            self._shard_sizes[peer] = self._shard_sizes.get(peer, 0) + len(rows)
 
-    def _shards_of(self, machines: Sequence[int]) -> list[range]:
-        return [rows for rows, machine in self.sources.items() if machine in machines]
+    def _shards_of(self, peers: Sequence[int]) -> list[range]:
+        """Return the sample ranges that these peers computed."""
+        return [rows for rows, peer in self.sources.items() if peer in peers]
 
     def timed(self) -> AbstractContextManager[None]:
-        """Count a `with` block for the lap of this call."""
+        """Return a context whose duration counts towards this forward pass."""
         return self.exchanges.gain.sheet.also_in(self.kind.costs.laps.accounts)
 
     def collect(
         self, like: Sequence[Tensor], dims: Sequence[int], values: Callable[[range], Sequence[Tensor | None]]
     ) -> list[Tensor] | None:
-        """Return whole tensors from those of the shards. Return None if they are unknown, because this machine fast-forwards.
+        """Assemble full-batch tensors from the shards of all peers, by all-reducing a zero-padded vector.
 
-        like: their shapes, types and devices. dims: as in `Output`. values: returns the tensors of a shard."""
+        Args:
+            like: Tensors with the shapes, dtypes and devices of the results.
+            dims: The batch dimension of each tensor. If it is negative, the shards are summed.
+            values: Returns the tensors of the shard with the given sample range.
+
+        Returns:
+            The tensors, or None if they are unavailable because this peer is fast-forwarding.
+        """
         sizes = [each.numel() for each in like]
 
         def write(shards: Sequence[range], vector: Tensor) -> None:
@@ -103,29 +137,30 @@ class DividedCall:
                     vector.split_with_sizes(sizes), like, dims, values(rows), strict=True
                 ):
                     if value is not None:
-                        whole = part.view(each.shape)
-                        (whole if dim < 0 else take_rows(whole, dim, rows, self.shards.size)).add_(
-                            value.detach().as_subclass(Tensor).to("cpu", torch.float32)
-                        )
+                        target = part.view(each.shape)
+                        if dim >= 0:
+                            target = slice_samples(target, dim, rows, self.shards.size)
+                        target.add_(value.detach().as_subclass(Tensor).to("cpu", torch.float32))
 
         with self.timed(), self.exchanges.inside(), torch.no_grad():
             if self.sources:
-                name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._rows}"
+                name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._shard_sizes}"
                 total = self.exchanges.add_up(
                     Sum(
                         name,
                         self.kind.number,
                         Fingerprint(),
-                        self._rows,
+                        self._shard_sizes,
                         sum(sizes),
-                        lambda machines, vector: write(self._shards_of(machines), vector),
+                        lambda peers, vector: write(self._shards_of(peers), vector),
                     )
                 )
                 if self.exchanges.is_exact:
                     self.kind.costs.num_exchanges += 1
                     self.kind.costs.result_bytes += 4 * sum(sizes)
             elif self.exchanges.is_exact:
-                write(self.pieces, total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
+                total = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
+                write(self.pieces, total)
             else:
                 total = None
             if total is None:
@@ -135,164 +170,211 @@ class DividedCall:
                 for part, each in zip(total.split_with_sizes(sizes), like, strict=True)
             ]
             return [
-                self.shards.in_order(part.view(each.shape), dim, self.pieces).to(each.device, each.dtype, copy=True)
+                self.shards.in_batch_order(part.view(each.shape), dim, self.pieces).to(
+                    each.device, each.dtype, copy=True
+                )
                 for part, each, dim in zip(parts, like, dims, strict=True)
             ]
 
-    # the backward pass
+    # The backward pass
 
     @property
-    def present(self) -> _Pass:
-        """`autograd.grad` can end a pass before it reaches the call."""
+    def current_pass(self) -> _BackwardState:
+        """The state of the running backward pass.
+
+        It is reset for each pass, because `autograd.grad` can stop before it reaches this call.
+        """
         if self._pass.number != backward_pass_id():
-            self._pass = _Pass(backward_pass_id())
+            self._pass = _BackwardState(backward_pass_id())
         return self._pass
 
     def inner_gradient(self, inputs: Sequence[Tensor], output: Output, value: Tensor) -> Tensor | None:
-        """Return the gradient that a result gets from the later results, if the script can see it."""
-        present = self.present
-        if not present.seeds or (_is_ordinary() and not (value.retains_grad or has_hooks((), [value]))):
+        """Return the gradient that an output receives from the outputs computed from it, or None if the script can't observe it."""
+        current_pass = self.current_pass
+        if not current_pass.grad_outputs or (
+            _is_plain_backward() and not (value.retains_grad or has_hooks((), [value]))
+        ):
             return None
         self.kind.is_whole = True
         if not self.exchanges.is_exact:
             return 0 * value
         with self.exchanges.inside("shards again"):
             with torch.enable_grad():
-                inner = [output.select(shard) for shard in self._whole(inputs, present)]
-            found = self._differentiate(present, inner, retains=True)
+                inner = [output.select(shard) for shard in self._recompute_all_shards(inputs, current_pass)]
+            found = self._differentiate(current_pass, inner, retain_graph=True)
         parts = [torch.zeros_like(like) if each is None else each for each, like in zip(found, inner, strict=True)]
         if output.dim >= 0:
-            gradient = self.shards.in_order(torch.cat(parts, output.dim), output.dim, self.pieces)
+            gradient = self.shards.in_batch_order(torch.cat(parts, output.dim), output.dim, self.pieces)
         else:
             gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.pieces)
-        # It now takes the way through the script's graph, so the way inside the shards must not count.
-        present.seeds.append((output, -gradient))
+        # This gradient now flows through the script's graph. Cancel its path inside the shards, or it would count twice.
+        current_pass.grad_outputs.append((output, -gradient))
         return gradient
 
     def backward(self, inputs: Sequence[Tensor]) -> list[Tensor | None]:
-        """Return the gradients of the differentiable arguments, and then those of the trained parameters. In an ordinary backward pass,
-        the latter are None, and reach `.grad` with the next all-reduce."""
-        present, self._pass = self.present, _Pass(-1)
-        seeds, exchanges, trained, is_ordinary = present.seeds, self.exchanges, self.shards.trained, _is_ordinary()
-        self.kind.is_whole |= not is_ordinary
-        if not seeds:
+        """Backpropagate the output gradients through this peer's shards.
+
+        If the script needs complete gradients immediately (`autograd.grad`, `create_graph`, hooks), this peer recomputes all shards.
+
+        Args:
+            inputs: The differentiable arguments of the forward pass.
+
+        Returns:
+            The gradients of `inputs`, followed by those of the trainable parameters. The latter are usually None, and reach `.grad`
+            with the next all-reduce.
+        """
+        current_pass = self.current_pass
+        self._pass = _BackwardState(-1)
+        grad_outputs = current_pass.grad_outputs
+        exchanges = self.exchanges
+        trained = self.shards.trained
+        is_ordinary = _is_plain_backward()
+        if not is_ordinary:
+            self.kind.is_whole = True
+        if not grad_outputs:
             return [None] * (len(inputs) + len(trained))
-        # The script can add hooks after the call.
+        # The script can register hooks after the forward pass.
         if self.kind.is_whole or not self.sources or (exchanges.is_exact and has_hooks((), trained)):
             if exchanges.is_exact:
                 with exchanges.inside("shards again"):
-                    self._whole(inputs, present)
-                    return self._differentiate(present, present.aliases, retains=False)
+                    self._recompute_all_shards(inputs, current_pass)
+                    return self._differentiate(current_pass, current_pass.aliases, retain_graph=False)
             if not is_ordinary and self.shards.has_snapshot:
                 return [0 * each for each in (*inputs, *trained)]
             if backward_reaches_all_leaves():
                 self._pending.add_zeros(trained)
             return [*(_expanded_zeros(each) if is_ordinary else 0 * each for each in inputs), *[None] * len(trained)]
-        # The log of a restarted machine has shards of its earlier process. A fast-forward does not compute them again.
-        own, found = self._shards_of([exchanges.slot] * exchanges.is_exact), dict[range, list[Tensor | None]]()
+        # The log of a restarted peer lists the shards of its previous process. A fast-forward does not recompute them.
+        own = self._shards_of([exchanges.slot]) if exchanges.is_exact else []
+        found: dict[range, list[Tensor | None]] = {}
 
         def compute() -> None:
-            found.update({rows: self._back(rows, seeds, self._pending.own) for rows in own})
+            found.update({rows: self._backward_shard(rows, grad_outputs, self._pending.own) for rows in own})
 
-        def add(machine: int, gradients: Gradients) -> None:
-            for rows in self._shards_of([machine]):
-                self._back(rows, seeds, gradients)
+        def add(peer: int, gradients: Gradients) -> None:
+            for rows in self._shards_of([peer]):
+                self._backward_shard(rows, grad_outputs, gradients)
 
-        num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
-        whole = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
+        num_bytes = self.shards.num_bytes + sum(grad_output.nbytes for _, grad_output in grad_outputs)
+        backward_pass = Backward(
+            self.kind, trained, self._shard_sizes, [grad_output for _, grad_output in grad_outputs], num_bytes, add
+        )
         before = exchanges.gain.sheet.read()["shards again"]
-        seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
+        seconds = self._pending.run(backward_pass, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
         if own:
             self.kind.costs.backward += seconds
-            again = exchanges.gain.sheet.read()["shards again"] - before  # one machine would have kept its graph
-            exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, max(seconds - again, 0.0))
+            # Recomputation does not count, because a single machine would have kept its graph.
+            recompute_seconds = exchanges.gain.sheet.read()["shards again"] - before
+            fraction = sum(map(len, own)) / self.shards.size
+            exchanges.gain.add_shard(self.kind, fraction, max(seconds - recompute_seconds, 0.0))
         gradients = (
-            self.collect(inputs, self.shards.input_dims, lambda rows: found.get(rows) or self._back(rows, seeds, {}))
+            self.collect(
+                inputs,
+                self.shards.input_dims,
+                lambda rows: found.get(rows) or self._backward_shard(rows, grad_outputs, {}),
+            )
             if inputs
             else []
         )
         return [*(gradients or map(_expanded_zeros, inputs)), *[None] * len(trained)]
 
-    def _gradients_for(self, shard: Shard, seeds: _Seeds) -> tuple[list[Tensor], list[Tensor | None]]:
-        """Return (the results of a shard, their gradients)."""
+    def _gradients_for(self, shard: Shard, grad_outputs: _GradOutputs) -> tuple[list[Tensor], list[Tensor | None]]:
+        """Return a shard's outputs, and its share of their full-batch gradients."""
         gradients: list[Tensor | None] = []
-        for output, seed in seeds:
+        for output, grad_output in grad_outputs:
             weight = output.weights.get(shard.rows, 1.0)
-            gradients.append(
-                self.shards.part_of(seed, output.dim, shard.rows)
-                if output.dim >= 0
-                else seed * weight
-                if weight
-                else None
-            )
+            if output.dim >= 0:
+                gradients.append(self.shards.slice_of(grad_output, output.dim, shard.rows))
+            else:
+                gradients.append(grad_output * weight if weight else None)
         with torch.enable_grad():
-            return [output.select(shard) for output, _ in seeds], gradients
+            return [output.select(shard) for output, _ in grad_outputs], gradients
 
-    def _back(self, rows: range, seeds: _Seeds, gradients: Gradients) -> list[Tensor | None]:
-        """Add the gradients of the parameters for a shard, and return those of its arguments."""
+    def _backward_shard(self, rows: range, grad_outputs: _GradOutputs, gradients: Gradients) -> list[Tensor | None]:
+        """Backpropagate through one shard. Accumulate its parameter gradients in `gradients`, and return its input gradients."""
         shard = self.shards.take(rows)
         with captured(self.shards.trained, gradients):
-            backward(*self._gradients_for(shard, seeds))
+            backward(*self._gradients_for(shard, grad_outputs))
         return [each.grad for each in shard.inputs]
 
-    def _whole(self, inputs: Sequence[Tensor], present: _Pass) -> list[Shard]:
-        """Compute all shards on this machine, so that the gradients are whole at once and can be differentiated again."""
-        if not present.shards:
+    def _recompute_all_shards(self, inputs: Sequence[Tensor], current_pass: _BackwardState) -> list[Shard]:
+        """Recompute all shards on this peer, so that the gradients need no all-reduce and can be differentiated again."""
+        if not current_pass.shards:
             with torch.enable_grad():
                 # The gradients of these aliases contain only the paths through this call.
-                present.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
-                present.shards = [self.shards.compute(rows, present.aliases) for rows in self.pieces]
-        return present.shards
+                current_pass.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
+                current_pass.shards = [self.shards.compute(rows, current_pass.aliases) for rows in self.pieces]
+        return current_pass.shards
 
-    def _differentiate(self, present: _Pass, wanted: Sequence[Tensor], *, retains: bool) -> list[Tensor | None]:
-        """Return the gradients of tensors in the graphs of `_whole`."""
-        results, gradients, creates = list[Tensor](), list[Tensor](), torch.is_grad_enabled()
-        for shard in present.shards:
-            for result, gradient in zip(*self._gradients_for(shard, present.seeds), strict=True):
+    def _differentiate(
+        self, current_pass: _BackwardState, wanted: Sequence[Tensor], *, retain_graph: bool
+    ) -> list[Tensor | None]:
+        """Return the gradients of the `wanted` tensors in the graphs that `_recompute_all_shards` built."""
+        results: list[Tensor] = []
+        gradients: list[Tensor] = []
+        create_graph = torch.is_grad_enabled()
+        for shard in current_pass.shards:
+            for result, gradient in zip(*self._gradients_for(shard, current_pass.grad_outputs), strict=True):
                 if gradient is not None and result.requires_grad:
                     results.append(result)
                     gradients.append(gradient)
         if not results:
             return [None] * len(wanted)
         with as_plain_tensors():  # a subclass of the results would pass its type on to the gradients
-            return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
+            return [
+                *torch.autograd.grad(
+                    results, wanted, gradients, retain_graph or create_graph, create_graph, allow_unused=True
+                )
+            ]
 
-    # the script's graph
+    # The script's autograd graph
 
     def token(self, inputs: Sequence[Tensor]) -> list[Tensor]:
-        """Return a tensor that depends on the arguments and parameters, and on which all results depend; none without gradients."""
+        """Add this forward pass to the script's graph.
+
+        Returns:
+            A list with one token: a dummy scalar that depends on the arguments and parameters, and on which all outputs depend. The
+            list is empty if gradients are disabled.
+        """
         if not self.shards.records:
             return []
         parameters = self.shards.trained
-        if not self.shards.has_snapshot:  # an edge for each parameter would be most of a skipped step
-            parameters, self._pending.placeholders.is_used = parameters[:1], True
-        return [_Call.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
+        if not self.shards.has_snapshot:  # an edge per parameter would dominate the time of a fast-forwarded step
+            parameters = parameters[:1]
+            self._pending.placeholders.is_used = True
+        return [_CallNode.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
 
     def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
-        """Return a whole result as a tensor of the script's graph. tokens: that of the call, and those of earlier results."""
+        """Return a full-batch output as a tensor in the script's graph.
+
+        Args:
+            tokens: The token of the forward pass, and those of the outputs from which this one was computed.
+            output: How the shards contribute to it.
+            value: Its values.
+        """
         if not tokens or not torch.is_grad_enabled() or not value.is_floating_point():
             return value
-        return _Result.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
+        return _OutputNode.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
 
     def token_of(self, token: Sequence[Tensor], output: Output, value: Tensor) -> list[Tensor]:
-        """Return a tensor on which the results depend that are computed from this one. token: that of the call."""
+        """Return a token that links an output to the outputs computed from it, or an empty list if it needs no gradient."""
         if not (token and value.requires_grad):
             return []
         with torch.enable_grad():
-            return [_Inner.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
+            return [_DependencyNode.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
 
 
 def _expanded_zeros(like: Tensor) -> Tensor:
     return like.new_zeros(()).expand(like.shape)
 
 
-def _is_ordinary() -> bool:
-    """Return whether the present backward pass only accumulates the gradients of all leaves."""
+def _is_plain_backward() -> bool:
+    """Return whether the current backward pass is a plain `backward()`, without `inputs` or `create_graph`."""
     return backward_reaches_all_leaves() and not torch.is_grad_enabled()
 
 
 def _call_of(context: Any) -> DividedCall:
-    """Return the call of a node. Like torch, release its memory unless the graph is retained."""
+    """Return the forward pass of an autograd node. Like torch, release it unless the graph is retained."""
     call: DividedCall | None = context.call
     if call is None:
         raise RuntimeError(
@@ -303,54 +385,65 @@ def _call_of(context: Any) -> DividedCall:
     return call
 
 
-class _Call(torch.autograd.Function):
+class _CallNode(torch.autograd.Function):
+    """The autograd node of the forward pass itself. It runs after all outputs received their gradients."""
+
     @staticmethod
     def forward(context: Any, call: DividedCall, num_inputs: int, *tensors: Tensor | nn.Parameter) -> Tensor:
-        context.call, context.inputs = call, tensors[:num_inputs]
+        context.call = call
+        context.inputs = tensors[:num_inputs]
         return torch.zeros((), device="cpu")
 
     @staticmethod
     def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
-        call, inputs = _call_of(context), context.inputs
+        call = _call_of(context)
+        inputs = context.inputs
         if context.call is None:
             context.inputs = ()
         with call.timed():
-            gradients, num_edges = call.backward(inputs), len(context.needs_input_grad) - 2
+            gradients = call.backward(inputs)
+            num_edges = len(context.needs_input_grad) - 2
         if len(gradients) > num_edges and call.exchanges.is_exact and backward_reaches_all_leaves():
-            # The script has kept this graph until after its fast-forward.
+            # The script built this graph during a fast-forward, so only the first parameter has an edge.
             with torch.enable_grad():
                 backward(call.shards.trained[1:], gradients[num_edges:])
         return None, None, *gradients[:num_edges]
 
 
-class _Result(torch.autograd.Function):
+class _OutputNode(torch.autograd.Function):
+    """The autograd node of one output. It stores the incoming gradient for `_CallNode`."""
+
     @staticmethod
     def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
-        context.call, context.output = call, output
+        context.call = call
+        context.output = output
         context.set_materialize_grads(False)
         return value.pop()
 
     @staticmethod
     def backward(context: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
-        call, output = _call_of(context), context.output
+        call = _call_of(context)
+        output = context.output
         if context.call is None:
             context.output = None
         if gradient is not None:
-            call.present.seeds.append((output, gradient))
+            call.current_pass.grad_outputs.append((output, gradient))
         return None, None, None, *[torch.zeros((), device="cpu")] * (len(context.needs_input_grad) - 3)
 
 
-class _Inner(torch.autograd.Function):
-    """Its backward pass runs after those of all results that depend on this one."""
+class _DependencyNode(torch.autograd.Function):
+    """The autograd node between an output and the outputs computed from it. Its backward pass runs after all of theirs."""
 
     @staticmethod
     def forward(context: Any, call: DividedCall, node: Any, output: Output, value: Tensor) -> Tensor:
-        context.call, context.held = call, (node, output, value)
+        context.call = call
+        context.held = (node, output, value)
         return torch.zeros((), device="cpu")
 
     @staticmethod
     def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
-        call, (node, output, value) = _call_of(context), context.held
+        call = _call_of(context)
+        node, output, value = context.held
         if context.call is None:
             context.held = None
         return None, None, None, call.inner_gradient(node.inputs, output, value)

@@ -1,4 +1,4 @@
-"""One call of a module, as `Work`."""
+"""One forward pass of an `nn.Module`: when to check it, how to compute a shard, and how to merge the outputs of all shards."""
 
 from __future__ import annotations
 
@@ -16,7 +16,14 @@ from grapevine.protocols.shared_calls.messages import Entry, split
 from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.calls.divided import DividedCall, Output
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
-from grapevine.script.shared_calls.calls.replays import Chance, Drawn, Replays, advance, seed_from_generator, state_of
+from grapevine.script.shared_calls.calls.replays import (
+    Chance,
+    Drawn,
+    Replays,
+    advance,
+    rng_state_hash,
+    seed_from_generator,
+)
 from grapevine.script.shared_calls.calls.shards import Shard, Shards
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
 from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, size_of
@@ -55,12 +62,13 @@ from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.torch_internals import call_module, next_node_number, own_children
 from grapevine.training.devices import synchronize
 
-#: The ways to count agree if no row differs by more.
+#: Two candidate weightings of a mean agree if no sample's weight differs by more than this.
 AGREEMENT: Final = 1e-9
-#: A batch gets a trial if it has more than so many times the rows of the last trial.
+#: The shardability check is repeated if the batch grows by more than this factor.
 GROWTH: Final = 1.25
-FAILED: Final = (
-    "warning: {} is no longer divided, because {}. Since step {}, the result may differ from that of one machine"
+RECHECK_FAILED: Final = (
+    "warning: the forward pass of {} is replicated from now on, because {}. "
+    "Since step {}, the result may differ from that of a single machine"
 )
 
 
@@ -69,8 +77,22 @@ def _call(module: nn.Module, arguments: Any) -> Any:
 
 
 class ModuleCall(Work):
-    """given: (args, kwargs). arguments: their tree; None if they contain other objects than tensors and plain values.
-    is_far_behind: as in `FastForward`."""
+    """A forward pass of a module, which can be sharded along the batch dimension.
+
+    Args:
+        exchanges: The interface to the other peers.
+        pending: The gradients that await the next all-reduce.
+        unread: Tracks large outputs that are not gathered yet.
+        replays: The random seeds of recent forward passes.
+        kind: The call signature.
+        module: The module that the script calls.
+        given: The script's `(args, kwargs)`.
+        arguments: The flattened arguments, or None if they contain anything but tensors and plain values.
+        is_training: Whether the pass records an autograd graph.
+
+    Attributes:
+        is_far_behind: Whether this peer is fast-forwarding and will not load the current weights soon.
+    """
 
     def __init__(
         self,
@@ -88,35 +110,41 @@ class ModuleCall(Work):
         self._inputs = [] if arguments is None else tensors_of(arguments)
         name = f"{kind.number} {[tuple(each.shape) for each in self._inputs if not each.is_nested]}"
         super().__init__(exchanges, kind, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
-        self._pending, self._module, self._given, self._arguments = pending, module, given, arguments
-        self._unread, self._replays, self._device = unread, replays, next(module.parameters()).device
-        self._is_tried = self.is_far_behind = False
+        self._pending = pending
+        self._module = module
+        self._given = given
+        self._arguments = arguments
+        self._unread = unread
+        self._replays = replays
+        self._device = next(module.parameters()).device
+        self._is_checked = self.is_far_behind = False
         self._shards: Shards | None = None
-        self._weights = torch.zeros(0)  # of each row in a mean
-        self._find_rows()
+        self._sample_weights = torch.zeros(0)  # the weight of each sample in outputs that are means
+        self._find_batch_size()
 
-    def _find_rows(self) -> None:
+    def _find_batch_size(self) -> None:
+        """Read the batch size from the arguments, if their batch dimension is known."""
         if self._arguments is not None and self.kind.recipe is not None and self.kind.recipe.cuts:
             place, dim = next(iter(self.kind.recipe.cuts.items()))
             self.rows = self._arguments.leaves[place].shape[dim]
 
     @property
     def num_samples(self) -> int:
-        if self._recipe.cuts:
+        if self._spec.cuts:
             return self.rows
         given = *self._given[0], *self._given[1].values(), *self._inputs
         return next((each.size(0) for each in given if isinstance(each, Tensor) and each.dim()), 1)
 
     @property
-    def _recipe(self) -> Recipe:
+    def _spec(self) -> Recipe:
         assert self.kind.recipe is not None
         return self.kind.recipe
 
-    # trials
+    # Shardability checks
 
     @property
     def is_trial_due(self) -> bool:
-        """A fast-forward only needs to know whether it may skip the call."""
+        """Whether a scheduled shardability check is due. A peer that is far behind only needs to know that it may skip the pass."""
         kind = self.kind
         if self.is_far_behind and kind.recipe is not None and kind.recipe.form is not None:
             return False
@@ -124,60 +152,76 @@ class ModuleCall(Work):
 
     def run_due_trial(self, admission: Admission) -> None:
         """Run the check that `is_trial_due` asks for, or postpone it on all peers."""
-        kind, module, is_training = self.kind, self._module, self.is_training
+        kind = self.kind
+        module = self._module
+        is_training = self.is_training
         if admission.is_free(kind, module, is_training=is_training):
-            self._run_trial(is_free=True)
+            self._run_check(is_free=True)
         elif self._repeats_shards or admission.admits(self.exchanges, kind, module, is_training=is_training):
-            self._run_trial()
+            self._run_check()
         else:
             kind.postpone()
 
     @property
     def _repeats_shards(self) -> bool:
-        """Whether the script wants the random numbers of a checked call again. Only a checked call can repeat them, so it can't wait."""
-        drawn = None if self.kind.draws is False else self._replays.find(self._state)
+        """Whether the script restored the generator to repeat a checked pass. Only a checked pass can do that, so the check can't wait."""
+        drawn = None if self.kind.draws is False else self._replays.find(self._rng_state)
         return drawn is not None and drawn.chance is not None
 
     def _recheck(self, first_rows: Sequence[int] = ()) -> bool:
-        """Run a check that must precede the next shard, and return whether the call has passed it."""
-        if self._must_wait:
+        """Run a check that must precede the next shard, and return whether it passed."""
+        if self._is_over_budget:
             return False
-        self._run_trial(first_rows)
-        return not self._recipe.obstacle
+        self._run_check(first_rows)
+        return not self._spec.obstacle
 
     @property
-    def _must_wait(self) -> bool:
-        """Whether the budget is overdrawn. This peer then vetoes a call that needs another check, so all peers replicate it."""
+    def _is_over_budget(self) -> bool:
+        """Whether the time budget for checks is overdrawn. This peer then vetoes a pass that needs one, so all peers replicate it."""
         return self.exchanges.is_exact and not (self.exchanges.budget.allows(time.monotonic()) or self._repeats_shards)
 
-    def _run_trial(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
+    def _run_check(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
+        """Run a shardability check, and store its outcome in the call signature.
+
+        Args:
+            first_rows: Samples that the gradient comparison must include.
+            is_free: Whether the check is exempt from the time budget.
+        """
         assert self._arguments is not None
-        kind, before, gain, began = self.kind, self.kind.recipe, self.exchanges.gain, time.monotonic()
+        kind = self.kind
+        before = self.kind.recipe
+        gain = self.exchanges.gain
+        began = time.monotonic()
         with self.exchanges.inside("trials"):
             trial = Trial(self._module, self._arguments, lambda given: _call(self._module, given), gain.min_batch_norm)
             recipe = trial.run(before, first_rows)
             watch = None if recipe.obstacle else Watch(list(self._module.modules()))
-        seconds, costs = time.monotonic() - began, kind.costs
-        if self.exchanges.is_exact and not is_free:  # a fast-forward runs the checks of a long time at once
+        seconds = time.monotonic() - began
+        costs = kind.costs
+        if self.exchanges.is_exact and not is_free:  # a fast-forward runs the checks of many steps in a burst
             self.exchanges.budget.spend(seconds)
-        if (is_same := recipe.divides_like(before)) and before is not None:
+        is_same = recipe.divides_like(before)
+        if is_same and before is not None:
             recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
         if recipe.obstacle != UNCLEAR:
             if recipe.obstacle and kind.untried_step is not None:
-                self.exchanges.announce(FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
+                self.exchanges.announce(RECHECK_FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
             kind.untried_step = None
         kind.learn(recipe)
         kind.was_tried_on_zeros = self.exchanges.has_zeros
         switches = None if watch is None else watch.switches(self._arguments.leaves, recipe.counters)
         kind.doubts.add_trial(costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same)
         if watch is not None:
-            kind.doubts.see(costs.num_calls, self._numbers(watch))
-        self._shards, self._is_tried = self._shards if is_same else None, True
-        self._find_rows()
+            kind.doubts.see(costs.num_calls, self._watched_scalars(watch))
+        if not is_same:
+            self._shards = None
+        self._is_checked = True
+        self._find_batch_size()
 
-    def _numbers(self, watch: Watch) -> dict[Hashable, object]:
+    def _watched_scalars(self, watch: Watch) -> dict[Hashable, object]:
+        """Return the scalars that the model could branch on: its attributes, outer variables and scalar arguments."""
         assert self._arguments is not None
-        numbers = watch.numbers(self._recipe.counters)
+        numbers = watch.numbers(self._spec.counters)
         # Hugging Face's Trainer passes the number of tokens, which differs between batches and only scales the loss.
         num_tokens = self._given[1].get("num_items_in_batch")
         for place, leaf in enumerate(self._arguments.leaves):
@@ -187,36 +231,45 @@ class ModuleCall(Work):
                 numbers[place] = leaf
         return numbers
 
-    def _needs_trial(self, watch: Watch) -> bool:
+    def _needs_recheck(self, watch: Watch) -> bool:
+        """Return whether the check must be repeated, because a flag changed, the batch grew, or a periodic check is due."""
         assert self._arguments is not None
-        doubts, costs, recipe = self.kind.doubts, self.kind.costs, self._recipe
+        doubts = self.kind.doubts
+        costs = self.kind.costs
+        recipe = self._spec
         doubts.see_switches(watch.switches(self._arguments.leaves, recipe.counters))
-        doubts.see(costs.num_calls, self._numbers(watch))
+        doubts.see(costs.num_calls, self._watched_scalars(watch))
         if doubts.is_urgent or self.rows > GROWTH * recipe.num_rows:
             return True
         is_due = doubts.is_due(costs.num_calls, costs.forward + costs.backward)
         return is_due and self.exchanges.budget.allows(time.monotonic(), doubts.trial_seconds)
 
     def _check_graph(self, shard: Shard) -> None:
-        """Run a trial if the shard has taken another branch. Raises Contradicted."""
-        before, shards = self._recipe, self._shards
+        """Repeat the check if the size of the shard's autograd graph suggests that the model took another branch.
+
+        Raises:
+            Contradicted: If the shard is unusable, and the forward pass must be replicated.
+        """
+        before = self._spec
+        shards = self._shards
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
         if self.kind.doubts.is_urgent and shards is not None:
-            if self._must_wait:
+            if self._is_over_budget:
                 shards.watch.undo_shard()
                 raise Contradicted("")  # no obstacle, so only this call is replicated
-            self._run_trial()
-            if not self._recipe.divides_like(before) or self._recipe.counts.keys() != before.counts.keys():
+            self._run_check()
+            if not self._spec.divides_like(before) or self._spec.counts.keys() != before.counts.keys():
                 shards.watch.undo_shard()
                 raise Contradicted(RESULTS)
 
-    # whole calls
+    # Replicated forward passes
 
     def _fingerprint(self) -> Fingerprint:
         return fingerprint(self.exchanges.settings, self._inventory.parameters, self._inputs)
 
     @cached_property
     def _inventory(self) -> Inventory:
+        """The module's submodules and parameters. A peer that is far behind reuses them between forward passes."""
         if not self.is_far_behind:
             return Inventory(self._module)
         if self.kind.inventory is None or not self.kind.inventory.is_current():
@@ -224,59 +277,63 @@ class ModuleCall(Work):
         return self.kind.inventory
 
     def wait_for_device(self) -> None:
-        if self._recipe.cuts:  # otherwise its time is of no use
+        if self._spec.cuts:  # otherwise it can't be sharded, and the planner does not need its duration
             synchronize(self._device)
 
     @property
     def is_pure(self) -> bool:
         # Activation checkpointing repeats a call without gradients, and needs the script's own generator to get the same noise.
-        return self._recipe.form is not None and (self.is_training or not self._recipe.draws) and not self._repeated
+        return self._spec.form is not None and (self.is_training or not self._spec.draws) and not self._repeated
 
     @property
     def has_parts(self) -> bool:
         is_generating = self._arguments is None and not self.is_training  # with a cache, in many short calls
-        is_divisible = self._recipe.obstacle in ("", ONE_ROW, UNCLEAR, UNCHECKED)
+        may_be_shardable = self._spec.obstacle in ("", ONE_ROW, UNCLEAR, UNCHECKED)
         needs_generator = self._repeated is not None and self._repeated.chance is None
-        return bool(own_children(self._module)) and not (is_generating or is_divisible or needs_generator)
+        return bool(own_children(self._module)) and not (is_generating or may_be_shardable or needs_generator)
 
     @cached_property
-    def _state(self) -> int:
-        """Of the random generator before the call."""
-        return state_of(self._device)
+    def _rng_state(self) -> int:
+        """A hash of the random generator's state before the forward pass."""
+        return rng_state_hash(self._device)
 
     @cached_property
     def _repeated(self) -> Drawn | None:
-        """The earlier call whose random numbers the script wants again."""
-        return None if self.kind.draws is False else self._replays.find(self._state)
+        """The earlier forward pass that started from the same generator state, and whose random numbers must be repeated."""
+        return None if self.kind.draws is False else self._replays.find(self._rng_state)
 
     @property
-    def _chance(self) -> Chance:
+    def _seeds(self) -> Chance:
+        """The random seeds of this forward pass, which are equal on all peers."""
         if self._repeated is not None and self._repeated.chance is not None:
             return self._repeated.chance
         seed = seed_from_generator() if self.kind.draws else number_of(torch.initial_seed(), self.position)
-        return Chance(seed, self.exchanges.gain.steps if self._recipe.normalizes else None)
+        return Chance(seed, self.exchanges.gain.steps if self._spec.normalizes else None)
 
-    def _has_drawn(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
+    def _record_rng_use(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
+        """Record the seeds and advance the script's generator, if this forward pass uses random numbers."""
         if self.kind.draws or self._repeated:
             if not self._repeated:
-                self._replays.add(self._state, Drawn(chance, pieces))
+                self._replays.add(self._rng_state, Drawn(chance, pieces))
             advance(self._device, chance.seed)
 
-    def plain(self) -> Any:
+    def run_unchanged(self) -> Any:
         repeated = self._repeated
         if repeated is not None and repeated.chance is not None and not self.has_parts:
             return self._repeat(repeated.pieces)
-        result = self._timed() if self._is_estimated else _call(self._module, self._given)
-        if not (repeated or self.has_parts or self.kind.draws is False) and state_of(self._device) != self._state:
-            self._replays.add(self._state, Drawn())
+        result = self._run_timed() if self._is_estimated else _call(self._module, self._given)
+        may_draw = not (repeated or self.has_parts or self.kind.draws is False)
+        if may_draw and rng_state_hash(self._device) != self._rng_state:
+            self._replays.add(self._rng_state, Drawn())
         return result
 
     @property
     def _is_estimated(self) -> bool:
-        """Whether the next call asks for its first check, whose duration is estimated from this one."""
+        """Whether to time this pass, because the next one requests the first check and needs an estimate of its duration."""
         return self.kind.is_unchecked and self.kind.costs.num_calls + 1 >= self.kind.due
 
-    def _timed(self) -> Any:
+    def _run_timed(self) -> Any:
+        """Run the forward pass unchanged, and record its duration."""
         synchronize(self._device)
         began = time.monotonic()
         result = _call(self._module, self._given)
@@ -285,23 +342,25 @@ class ModuleCall(Work):
         return result
 
     def _repeat(self, pieces: Sequence[range]) -> Any:
-        """Compute the shards of an earlier call on this machine, so that each row gets its random numbers again."""
+        """Compute all shards of an earlier forward pass on this peer, so that each sample gets the same random numbers again."""
         result = MISSING
-        if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._recipe.obstacle and self.prepare():
+        if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._spec.obstacle and self.prepare():
             with suppress(Contradicted):
                 result = self._assemble([self.shard(rows)[0] for rows in pieces], pieces, {})
-        return self._seeded() if result is MISSING else result
+        return self._run_seeded() if result is MISSING else result
 
-    def _seeded(self) -> Any:
-        chance, first = self._chance, next_node_number()
+    def _run_seeded(self) -> Any:
+        """Compute the full batch with a private random seed, so that a peer that skips this pass keeps the same generator state."""
+        chance = self._seeds
+        first = next_node_number()
         with own_random(self._device, number_of(chance.seed, 0)):
             result = _call(self._module, self._given)
         self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": next_node_number() - first})
-        self._has_drawn(chance)
+        self._record_rng_use(chance)
         return result
 
-    def whole(self) -> tuple[Any, bytes]:
-        result = self._seeded() if self.is_training else _call(self._module, self._given)
+    def run_replicated(self) -> tuple[Any, bytes]:
+        result = self._run_seeded() if self.is_training else _call(self._module, self._given)
         assert self._arguments is not None
         try:
             tree = take_apart(result, objects=True)
@@ -309,32 +368,34 @@ class ModuleCall(Work):
         except Opaque:
             return result, pack([], False)
         tensors = tensors_of(tree)
-        chosen = self._travelling(form, [each.nbytes for each in tensors])
+        chosen = self._select_eager_outputs(form, [each.nbytes for each in tensors])
         if not self.kind.costs.num_shared:
             self.kind.costs.result_bytes = float(
                 sum(each.nbytes for each, travels in zip(tensors, chosen, strict=True) if travels)
             )
-        is_usual = self._recipe.form is not None and form.matches(self._recipe.form)
+        is_usual = self._spec.form is not None and form.matches(self._spec.form)
         return result, pack(
             [describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)], is_usual
         )
 
-    def _travelling(self, form: Form, sizes: Sequence[int]) -> list[bool]:
+    def _select_eager_outputs(self, form: Form, sizes: Sequence[int]) -> list[bool]:
+        """Return for each output whether it is small enough to be sent immediately."""
         in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
         return travelling(sizes, in_objects, is_training=self.is_training)
 
-    # shards
+    # Sharded forward passes
 
     def _make_shards(self) -> Shards | None:
+        """Return the object that computes shards, or None if the module has hooks or runs under `functional_call`."""
         assert self._arguments is not None
         if self._shards is None:
             shards = Shards(
                 self._module,
                 self._inventory,
                 self._arguments,
-                self._recipe,
+                self._spec,
                 self.rows,
-                self._chance,
+                self._seeds,
                 self.exchanges.gain,
                 has_snapshot=not self.is_far_behind,
             )
@@ -346,31 +407,41 @@ class ModuleCall(Work):
 
     def prepare(self) -> bool:
         assert self._arguments is not None
-        leaves = self._arguments.leaves
         if self.rows in self._arguments.lengths:
             return False
         if (shards := self._make_shards()) is None:
             return False
-        if not (self._is_tried or self.is_far_behind) and self._needs_trial(shards.watch) and not self._recheck():
+        may_need_check = not (self._is_checked or self.is_far_behind)
+        if may_need_check and self._needs_recheck(shards.watch) and not self._recheck():
             return False
-        for is_last in (False, True) if "mean" in self._recipe.joins else ():
-            self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
+        if "mean" in self._spec.joins and not self._find_sample_weights(self._arguments.leaves):
+            return False
+        return bool(self._spec.num_rows) and self.rows == shards.size and self._make_shards() is not None
+
+    def _find_sample_weights(self, leaves: list[Any]) -> bool:
+        """Determine the weight of each sample in a mean, such as its share of the tokens, and return whether that succeeded.
+
+        If the candidate counting rules disagree on this batch, one more check tries to tell them apart.
+        """
+        for is_last in (False, True):
+            self._sample_weights, disagreement = counts.weights_of(self._spec.counts, leaves, self._spec.cuts)
             if float(disagreement.max()) <= AGREEMENT:
                 break
-            if is_last:  # otherwise each call would get a trial
+            if is_last:  # otherwise every forward pass would trigger a check
                 self.kind.refuse(MEANS)
-            if is_last or not self._weights.any():
+            if is_last or not self._sample_weights.any():
                 return False
             order = disagreement.argsort(stable=True).tolist()
             if not self._recheck([order[-1], order[0], order[-2]]):
                 return False
-        return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
+        return True
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
-        recipe = self._recipe
+        recipe = self._spec
         assert self._shards is not None
         assert recipe.form is not None
-        shard, fraction = self._shards.first(rows), len(rows) / self.rows
+        shard = self._shards.compute_and_keep(rows)
+        fraction = len(rows) / self.rows
         self._check_graph(shard)
         pairs = list(zip(shard.results, recipe.joins, strict=True))
         if any(
@@ -380,15 +451,16 @@ class ModuleCall(Work):
         sizes = [
             result.nbytes // len(rows) * self.rows if isinstance(join, int) else result.nbytes for result, join in pairs
         ]
-        share = float(self._shards.part_of(self._weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
+        share = float(self._shards.slice_of(self._sample_weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
         results = []
-        for (result, join), travels in zip(pairs, self._travelling(recipe.form, sizes), strict=True):
-            if (
-                not (travels or result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool))
-                or result.is_complex()
-            ):
+        for (result, join), travels in zip(pairs, self._select_eager_outputs(recipe.form, sizes), strict=True):
+            fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
+            if not (travels or fits_float32) or result.is_complex():
                 raise Contradicted("it has large results that float32 can't hold")
-            dim = join if isinstance(join, int) else SAME if join == "same" else ADDED
+            if isinstance(join, int):
+                dim = join
+            else:
+                dim = SAME if join == "same" else ADDED
             results.append(describe(result, travels=travels, dim=dim, weight=weight_of(join, share, fraction)))
         if shard.statistics:
             flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
@@ -398,9 +470,9 @@ class ModuleCall(Work):
             self.wait_for_device()
         results = on_host(results)
         checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
-        return pack(results, [self._shards.chance.shuffle]), not any(
-            each is not None and each.isnan().any() for each in checked
-        )
+        data = pack(results, [self._shards.chance.shuffle])
+        has_nan = any(each is not None and each.isnan().any() for each in checked)
+        return data, not has_nan
 
     def take(self, entry: Entry) -> Any:
         sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
@@ -411,22 +483,36 @@ class ModuleCall(Work):
         return self._assemble(data, [*sources] or [range(self.rows)], sources)
 
     def _assemble(self, data: Sequence[bytes], all_rows: Sequence[range], sources: dict[range, int]) -> Any:
-        """Return the result of the call from the packed results of its shards, or MISSING."""
-        form, is_exact, is_divided = self._recipe.form, self.exchanges.is_exact, bool(sources) or len(all_rows) > 1
+        """Merge the serialized outputs of all shards into the value that the module would have returned.
+
+        Args:
+            data: The serialized outputs of each shard.
+            all_rows: The sample range of each shard.
+            sources: The peer that computed each shard. Empty if the pass was not distributed.
+
+        Returns:
+            The module's result, or `MISSING` if the outputs are invalid, incomplete or inconsistent.
+        """
+        form = self._spec.form
+        is_exact = self.exchanges.is_exact
+        is_sharded = bool(sources) or len(all_rows) > 1
         try:
             unpacked = [unpack(each) for each in data]
         except ValueError:
             return MISSING
-        if (
-            form is None
-            or len(unpacked) != len(all_rows)
-            or not all(extra and extra == unpacked[0][1] for _, extra in unpacked)
-            or (shards := self._make_shards()) is None
-        ):
+        if form is None or len(unpacked) != len(all_rows):
             return MISSING
-        if self.is_far_behind and is_divided:  # the running statistics follow the results, and arrive with the state
+        # `extra` is [shuffle seed] for a shard. For a replicated pass, it is whether the outputs have the expected structure.
+        if not all(extra and extra == unpacked[0][1] for _, extra in unpacked):
+            return MISSING
+        shards = self._make_shards()
+        if shards is None:
+            return MISSING
+        if self.is_far_behind and is_sharded:  # drop the running statistics, which arrive later with the model state
             unpacked = [(results[: len(form.places)], extra) for results, extra in unpacked]
-        count = len(form.places) + bool(is_divided and not self.is_far_behind and shards.statistics)
+        count = len(form.places)
+        if is_sharded and not self.is_far_behind and shards.statistics:
+            count += 1  # the running statistics follow the outputs, as one vector
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
         columns = list(zip(*(results for results, _ in unpacked), strict=True))
@@ -434,31 +520,31 @@ class ModuleCall(Work):
             if is_exact:
                 return MISSING
             self.exchanges.has_zeros = True
-        if not all(_fit(column, all_rows) for column in columns):
+        if not all(_can_merge(column, all_rows) for column in columns):
             self.kind.refuse(RESULTS)
             return MISSING
         match unpacked[0][1]:
             case [int(shuffle)]:
                 shards.chance = shards.chance._replace(shuffle=shuffle % (1 << 63))
-            case _ if is_divided:
+            case _ if is_sharded:
                 shards.chance = shards.chance._replace(shuffle=None)
-        if sources and self.kind.untried_step is None and not self._is_tried:
+        if sources and self.kind.untried_step is None and not self._is_checked:
             self.kind.untried_step = self.exchanges.gain.steps + 1
-        self._has_drawn(shards.chance, all_rows)
+        self._record_rng_use(shards.chance, all_rows)
         shards.kept = {rows: shard for rows, shard in shards.kept.items() if sources.get(rows) == self.exchanges.slot}
         call = DividedCall(self.exchanges, self._pending, self.kind, shards, sources, all_rows)
         if count > len(form.places):
-            vector = upload(_join(columns.pop()), shards.device)
+            vector = upload(_merge(columns.pop()), shards.device)
             values = vector.split_with_sizes([each.numel() for each in shards.statistics])
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
         assert self._arguments is not None
-        tensors = [  # a `LazyResult` can have no other class
-            each.whole() if isinstance(each, LazyResult) and not form.is_plain(number) else each
-            for number, each in enumerate(self._results(call, columns))
+        tensors = [  # a `LazyResult` can't take on a tensor subclass, so gather such outputs now
+            each.materialize() if isinstance(each, LazyResult) and not form.is_plain(number) else each
+            for number, each in enumerate(self._attach_outputs(call, columns))
         ]
         result = form.build(tensors, self._arguments)
-        if not self._recipe.fills:
+        if not self._spec.fills:
             return result
         filled = self._given[0][0]
         for key in filled.keys() - result.keys():
@@ -466,31 +552,34 @@ class ModuleCall(Work):
         filled.update(result)
         return filled
 
-    def _results(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
-        """Return the whole results as tensors of the script's graph."""
-        recipe, results, tokens = self._recipe, dict[int, Tensor](), dict[int, list[Tensor]]()
-        token, earlier = (
-            call.token([each for each in self._inputs if each.requires_grad]),
-            set().union(*recipe.depends.values()),
-        )
+    def _attach_outputs(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
+        """Return the full-batch outputs as tensors in the script's graph. `columns[i][j]` is output i of shard j."""
+        recipe = self._spec
+        results: dict[int, Tensor] = {}
+        tokens: dict[int, list[Tensor]] = {}
+        token = call.token([each for each in self._inputs if each.requires_grad])
+        earlier = set().union(*recipe.depends.values())
         needs = {number: recipe.depends.get(number, ()) for number in range(len(columns)) if number not in recipe.twins}
         for number in [*(each for each in needs if not needs[each]), *recipe.depends]:
-            column, first = columns[number], columns[number][0]
+            column = columns[number]
+            first = columns[number][0]
             device = torch.device("cpu") if number in recipe.on_host else call.shards.device
-            before = [*token, *(each for other in needs[number] for each in tokens[other])] * first.requires_grad
+            before = [*token, *(each for other in needs[number] for each in tokens[other])]
+            if not first.requires_grad:
+                before = []
             weights = {rows: each.weight for rows, each in zip(call.pieces, column, strict=True)}
             output = Output(partial(_result_of, number), first.dim, weights)
             if first.travels:
-                value = upload(call.shards.in_order(_join(column), first.dim, call.pieces), device)
+                value = upload(call.shards.in_batch_order(_merge(column), first.dim, call.pieces), device)
                 results[number] = call.attach(before, output, value)
                 tokens[number] = call.token_of(token, output, results[number]) if number in earlier else []
             else:
                 self._unread.add(call)
                 if self.is_far_behind and len(column) == 1 and not first.shape[0] % self.rows:
-                    output = output._replace(dim=0)  # so a loss of a whole call needs no zeros either
-                like = torch.empty(_shape(column), dtype=first.dtype, device="meta")
-                results[number] = later = LazyResult.make(call, before, output, like, device)
-                tokens[number] = later.tokens[1:]
+                    output = output._replace(dim=0)  # so that computing the loss allocates no full-size zeros
+                like = torch.empty(_merged_shape(column), dtype=first.dtype, device="meta")
+                results[number] = lazy = LazyResult.make(call, before, output, like, device)
+                tokens[number] = lazy.tokens[1:]
         return [results[recipe.twins.get(number, number)] for number in range(len(columns))]
 
 
@@ -498,46 +587,41 @@ def _result_of(number: int, shard: Shard) -> Tensor:
     return shard.results[number]
 
 
-def _shape(column: Sequence[Packed]) -> list[int]:
-    shape, dim = list(column[0].shape), column[0].dim
+def _merged_shape(column: Sequence[Packed]) -> list[int]:
+    """Return the full-batch shape of an output, given its value in each shard."""
+    shape = list(column[0].shape)
+    dim = column[0].dim
     if dim >= 0:
         shape[dim] = sum(each.shape[dim] for each in column)
     return shape
 
 
-def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
-    """Return whether one result of all shards can be joined."""
-    first, dim = column[0], column[0].dim
+def _can_merge(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
+    """Return whether the shards' versions of one output are consistent, so that they can be merged."""
+    first = column[0]
+    dim = column[0].dim
+    layout = first.dtype, dim, first.travels, first.requires_grad, len(first.shape)
     for each, rows in zip(column, all_rows, strict=True):
-        if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != (
-            first.dtype,
-            dim,
-            first.travels,
-            first.requires_grad,
-            len(first.shape),
-        ):
+        if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != layout:
             return False
-        if any(
-            a * (len(all_rows[0]) if number == dim else 1) != b * (len(rows) if number == dim else 1)
-            for number, (a, b) in enumerate(zip(each.shape, first.shape, strict=True))
-        ):
-            return False
-        if (
-            dim == SAME
-            and each.value is not None
-            and first.value is not None
-            and each is not first
-            and not torch.equal(each.value, first.value)
-        ):
+        for axis, (size, first_size) in enumerate(zip(each.shape, first.shape, strict=True)):
+            # The batch dimension must be proportional to the number of samples.
+            fits = size * len(all_rows[0]) == first_size * len(rows) if axis == dim else size == first_size
+            if not fits:
+                return False
+        if dim != SAME or each is first:
+            continue
+        if each.value is not None and first.value is not None and not torch.equal(each.value, first.value):
             return False
     return True
 
 
-def _join(column: Sequence[Packed]) -> Tensor:
-    """Return one result of all shards as a whole one. It is zero if the log has forgotten its values."""
-    first, values = column[0], [each.value for each in column if each.value is not None]
+def _merge(column: Sequence[Packed]) -> Tensor:
+    """Merge the shards' versions of one output. Return zeros if the log no longer has their values."""
+    first = column[0]
+    values = [each.value for each in column if each.value is not None]
     if len(values) < len(column):
-        return torch.zeros(_shape(column), dtype=first.dtype, device="cpu")
+        return torch.zeros(_merged_shape(column), dtype=first.dtype, device="cpu")
     if first.dim != ADDED:
         return torch.cat(values, first.dim) if first.dim >= 0 else values[0].clone()
     total = torch.zeros(first.shape, dtype=torch.float64, device="cpu")

@@ -1,4 +1,4 @@
-"""Computes rows of one call of a module, now or later, always with the same random numbers and without changing the module."""
+"""Computes any shard of a forward pass, immediately or later, with reproducible random numbers and without changing the module."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from grapevine.script.shared_calls.tensors.call_context import Precision, own_ra
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.shared_calls.tensors.graphs import twins_of
 from grapevine.script.shared_calls.tensors.inventory import Inventory
-from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, take_rows
+from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, slice_samples
 from grapevine.script.shared_calls.tensors.trees import (
     Form,
     Opaque,
@@ -31,28 +31,49 @@ from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import call_module, next_node_number, version_of, with_torch_function
 
-STALE: Final = (
-    "this machine must compute rows of a call again, but the script has changed the weights since that call; read its results and "
+WEIGHTS_CHANGED: Final = (
+    "this peer must recompute a shard, but the script changed the weights after the forward pass; read the model's outputs and "
     "gradients before you change the weights, or use --split loader"
 )
 
 
 class Shard:
-    """inputs: its differentiable arguments. results: the tensors of its result. statistics: the running statistics after it.
-    derived: functions of the results that were needed. keeps_all: whether large ones stay there too. num_nodes: of its graph."""
+    """The outcome of a forward pass on some of the batch's samples.
+
+    Attributes:
+        rows: Its sample range.
+        inputs: Its differentiable arguments.
+        results: Its output tensors.
+        statistics: The running statistics of the normalization layers after this shard.
+        derived: A cache of tensors that were computed from the outputs, such as a loss.
+        keeps_all: Whether `derived` caches all such tensors, including large ones.
+        num_nodes: The size of its autograd graph.
+    """
 
     def __init__(self, rows: range, inputs: list[Tensor], results: list[Tensor], statistics: list[Tensor]) -> None:
-        self.rows, self.inputs, self.results, self.statistics = rows, inputs, results, statistics
+        self.rows = rows
+        self.inputs = inputs
+        self.results = results
+        self.statistics = statistics
         self.derived: dict[object, Tensor] = {}
-        self.keeps_all, self.num_nodes = False, 0
+        self.keeps_all = False
+        self.num_nodes = 0
 
 
 class Shards:
-    """The shards of a call with `size` rows. kept: those that wait for their backward pass. trained: the parameters that get gradients.
-    records: whether there is a backward pass. old_weights: copies of parameters that have changed since the call.
-    has_snapshot: whether it copies the arguments and the state of the module. A call long before the end of a fast-forward does not.
+    """Computes the shards of one forward pass, and keeps what is needed to recompute them if a peer fails or is late.
 
-    With BatchNorm, the rows of a shard are a range in a random order of the batch. Otherwise an ordered batch would bias its statistics."""
+    With BatchNorm, a shard is a range in a random permutation of the batch, because a sorted batch would bias the shard's statistics.
+
+    Attributes:
+        size: The batch size.
+        records: Whether gradients are enabled.
+        trained: The parameters that get gradients.
+        kept: The shards that await their backward pass, by sample range.
+        old_weights: The previous values of parameters that changed since the forward pass.
+        chance: The random seeds.
+        has_snapshot: Whether the arguments and the module's state were copied. This is skipped until a fast-forward is nearly over.
+    """
 
     def __init__(
         self,
@@ -66,24 +87,29 @@ class Shards:
         *,
         has_snapshot: bool,
     ) -> None:
-        self.size, self._gain = size, gain
-        self.layers, self.parameters = [module, *inventory.submodules], inventory.parameters
+        self.size = size
+        self._profiler = gain
+        self.layers = [module, *inventory.submodules]
+        self.parameters = inventory.parameters
         self.records = torch.is_grad_enabled()
         self.trained = inventory.trained if self.records else []
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
-        self._module, self._recipe, self.chance = module, recipe, chance
-        self._places = [
+        self._module = module
+        self._spec = recipe
+        self.chance = chance
+        self._differentiable_indices = [
             place
             for place, leaf in enumerate(arguments.leaves)
             if self.records and getattr(leaf, "requires_grad", False)
         ]
-        self._precision, self.has_snapshot = Precision(self.device), has_snapshot
+        self._precision = Precision(self.device)
+        self.has_snapshot = has_snapshot
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in arguments.leaves]
         if has_snapshot:  # the script may reuse the memory of its batch
             leaves = [leaf.clone() if isinstance(leaf, Tensor) else leaf for leaf in leaves]
-            _ = self.watch
+            _ = self.watch  # take the snapshot now
         self._arguments = arguments._replace(leaves=leaves)
         self._watched: Sequence[Tensor] = self.parameters if has_snapshot else tensors_of(self._arguments)
         self._versions = _versions(self._watched)
@@ -98,81 +124,97 @@ class Shards:
         return Watch(self.layers, self.statistics)
 
     def numbers_of(self, rows: range) -> Rows:
-        """Return the rows of the batch that a shard computes. They keep their order, which can be that of their lengths."""
+        """Return the batch indices of a shard's samples. They are ascending, because the batch may be sorted by sequence length."""
         if self.chance.shuffle is None or len(rows) == self.size:
             return rows
         order = torch.randperm(self.size, generator=torch.Generator().manual_seed(self.chance.shuffle), device="cpu")
         return order[rows.start : rows.stop].sort().values
 
-    def part_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
-        return take_rows(whole, dim, self.numbers_of(rows), self.size)
+    def slice_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
+        """Return a shard's slice of a full-batch tensor."""
+        return slice_samples(whole, dim, self.numbers_of(rows), self.size)
 
-    def in_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
-        """Return the concatenated results of these shards in the order of the batch."""
+    def in_batch_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
+        """Restore the batch order of concatenated shard outputs."""
         if self.chance.shuffle is None or len(pieces) < 2 or dim < 0:
             return joined
         numbers = torch.cat([torch.as_tensor(self.numbers_of(rows), device="cpu") for rows in pieces])
-        return take_rows(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
+        return slice_samples(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
 
     @property
     def input_dims(self) -> list[int]:
-        return [self._recipe.cuts.get(place, -1) for place in self._places]
+        """The batch dimension of each differentiable argument, or -1 if it has none."""
+        return [self._spec.cuts.get(place, -1) for place in self._differentiable_indices]
 
     @property
     def num_bytes(self) -> int:
         return sum(each.nbytes for each in tensors_of(self._arguments))
 
-    def first(self, rows: range) -> Shard:
-        """Compute a shard during the call, and keep it. Raises Contradicted."""
+    def compute_and_keep(self, rows: range) -> Shard:
+        """Compute a shard during the script's forward pass, and keep it for the backward pass.
+
+        Raises:
+            Contradicted: If the shard raises an error, has side effects or returns unexpected outputs.
+        """
         try:
             shard = self._run(rows, None, self.watch)
         except (Contradicted, torch.OutOfMemoryError):
             self.watch.undo_shard()
             raise
-        except Exception as error:  # the whole call shows whether the script has an error
+        except Exception as error:  # if this is a bug in the script, the replicated pass raises it again
             self.watch.undo_shard()
             raise Contradicted(raising(error)) from None
         self.kept[rows] = shard
         return shard
 
     def take(self, rows: range) -> Shard:
-        """Return a shard for its backward pass."""
+        """Return a shard for its backward pass, recomputing it if it was not kept."""
         return self.kept.pop(rows, None) or self.compute(rows)
 
     def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
-        """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
+        """Compute a shard after the forward pass returned, with the module temporarily restored to its state at that time.
+
+        Args:
+            rows: The sample range.
+            aliases: Tensors to use in place of the differentiable arguments and the trainable parameters.
+
+        Raises:
+            ClusterError: If the weights changed and there is no copy of their previous values.
+        """
         versions = zip(self._watched, _versions(self._watched), self._versions, strict=True)
         if any(now != before and each not in self.old_weights for each, now, before in versions):
-            raise ClusterError(STALE, ExitCode.INCOMPLETE)
+            raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
         # The script may have called `eval` or `requires_grad_` since then.
-        now, pairs = Watch(self.layers, self.statistics), zip(self.parameters, self._were_trained, strict=True)
+        now = Watch(self.layers, self.statistics)
+        pairs = zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self.watch.restore(only_modules=True)
-        present = {each: each.data for each in self.old_weights}
+        current_weights = {each: each.data for each in self.old_weights}
         try:
-            _toggle(toggled)
+            _toggle_requires_grad(toggled)
             _set_data(self.old_weights)
-            with self._gain.computing_again(len(rows)):
+            with self._profiler.computing_again(len(rows)):
                 return self._run(rows, aliases, None)
         finally:
-            _set_data(present)
-            _toggle(toggled)
+            _set_data(current_weights)
+            _toggle_requires_grad(toggled)
             now.restore(only_modules=True)
 
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
+        """Run the module on one shard, and restore its running statistics. With `watch`, also verify its outputs and side effects."""
         before = [each.clone() for each in self.statistics]
         seed = number_of(self.chance.seed, rows.start)
         try:
             # The backward pass of a tensor subclass turns `__torch_function__` off, but the call had it on.
             with self._precision.restored(), own_random(self.device, seed), with_torch_function():
                 leaves = list(self._arguments.leaves)
-                for place, alias in zip(self._places, aliases or (), strict=False):
+                for place, alias in zip(self._differentiable_indices, aliases or (), strict=False):
                     leaves[place] = alias
-                leaves = (
-                    leaves if len(rows) == self.size else cut_rows(leaves, self._recipe.cuts, self.numbers_of(rows))
-                )
-                for place in self._places if aliases is None else ():
-                    leaves[place] = leaves[place].detach().requires_grad_()
+                if len(rows) != self.size:
+                    leaves = cut_rows(leaves, self._spec.cuts, self.numbers_of(rows))
+                if aliases is None:
+                    for place in self._differentiable_indices:
+                        leaves[place] = leaves[place].detach().requires_grad_()
                 arguments = self._arguments.build(leaves)
                 given = take_apart(arguments)
                 first = next_node_number()
@@ -188,31 +230,34 @@ class Shards:
         except Opaque:
             raise Contradicted(RESULTS) from None
         if watch is not None:
-            fills = self._recipe.fills
-            if watch.has_changed() or (not is_filled(arguments, result) if fills else has_changed(given, arguments)):
+            if watch.has_changed():
                 raise Contradicted(KEEPS)
-            if (
-                self._recipe.form is None
-                or not form.matches(self._recipe.form)
-                or twins_of(tensors_of(tree)) != self._recipe.twins
-            ):
+            has_side_effect = not is_filled(arguments, result) if self._spec.fills else has_changed(given, arguments)
+            if has_side_effect:
+                raise Contradicted(KEEPS)
+            has_same_structure = self._spec.form is not None and form.matches(self._spec.form)
+            if not has_same_structure or twins_of(tensors_of(tree)) != self._spec.twins:
                 raise Contradicted(RESULTS)
-        shard = Shard(rows, [leaves[place] for place in self._places], tensors_of(tree), after)
-        shard.keeps_all, shard.num_nodes = aliases is not None, num_nodes
+        shard = Shard(rows, [leaves[place] for place in self._differentiable_indices], tensors_of(tree), after)
+        shard.keeps_all = aliases is not None
+        shard.num_nodes = num_nodes
         return shard
 
     def _call(self, arguments: Any, aliases: Sequence[Tensor] | None) -> Any:
+        """Call the module, with the aliases in place of its trainable parameters if there are any."""
         args, options = arguments
         if aliases is None:
             return call_module(self._module, *args, **options)
         names = {id(each): name for name, each in self._module.named_parameters()}
         replaced = {
-            names[id(each)]: alias for each, alias in zip(self.trained, aliases[len(self._places) :], strict=True)
+            names[id(each)]: alias
+            for each, alias in zip(self.trained, aliases[len(self._differentiable_indices) :], strict=True)
         }
         return torch.func.functional_call(self._module, replaced, args, options)
 
 
 def _versions(parameters: Sequence[Tensor]) -> list[int]:
+    """Return the version counters, which in-place operations increment."""
     return [0 if each.is_inference() else version_of(each) for each in parameters]
 
 
@@ -221,6 +266,6 @@ def _set_data(values: Mapping[Tensor, Tensor]) -> None:
         parameter.data = value
 
 
-def _toggle(parameters: Sequence[Tensor]) -> None:
+def _toggle_requires_grad(parameters: Sequence[Tensor]) -> None:
     for each in parameters:
         each.requires_grad_(not each.requires_grad)

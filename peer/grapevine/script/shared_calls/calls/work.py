@@ -1,4 +1,7 @@
-"""Decides for each call of a model, and for each step of a Trainer: take it from the log, divide it, or compute it whole."""
+"""Decides how each forward pass or `Trainer` step runs: sharded across peers, replicated on every peer, or read from the log.
+
+The replicated log holds the outputs of earlier passes, so a peer that is behind can catch up without computing them (a fast-forward).
+"""
 
 from __future__ import annotations
 
@@ -21,96 +24,116 @@ from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import Contradicted
 from grapevine.system.own_process import print_notice
 
-#: `Work.take` returns this if an entry is of no use.
+#: `Work.take` returns this if a log entry is unusable.
 MISSING: Final = object()
-#: A whole call is logged with its fingerprint if it is one of the first ones, each so many, or longer than so many seconds. A machine
-#: begins to fast-forward only at such a call.
+#: A replicated forward pass is logged with its fingerprint if it is among the first FIRST_MARKED, once every MARKED_EVERY passes, and
+#: if it takes longer than MARKED_SECONDS. A peer can start to fast-forward only at such a pass.
 FIRST_MARKED: Final = 4
 MARKED_EVERY: Final = 16
 MARKED_SECONDS: Final = 0.02
-#: The name of a call in the log ends with this text if it was bypassed (profile/bypass.py).
+#: The suffix of a log entry's name if the forward pass bypassed the engine (profile/bypass.py).
 BYPASSED: Final = " bypassed"
 NO_MEMORY: Final = (
-    "warning: the device has no memory for {} samples of {}; this machine computes at most {} from now on"
+    "warning: the device ran out of memory for {} samples of {}; this peer's shards have at most {} samples from now on"
 )
 
 
 class Work(ABC):
-    """One call. name: as in `Entry`. rows, work: as in `Cost`."""
+    """A forward pass or a `Trainer` step that the engine may shard.
+
+    Attributes:
+        exchanges: The interface to the other peers.
+        kind: The call signature, which holds the outcome of the shardability check and the timings.
+        name: Identifies the signature and the input shapes in the log.
+        rows: The number of samples or micro-batches that can be distributed.
+        work: The number of input elements, as a measure of cost.
+        is_training: Whether it records an autograd graph.
+        position: Its position in the log.
+        num_computing: The number of samples that this peer last started to compute, for handling out-of-memory errors.
+    """
 
     def __init__(self, exchanges: Exchanges, kind: Kind, name: str, rows: int, work: int, *, is_training: bool) -> None:
-        self.exchanges, self.kind, self.name, self.rows, self.work, self.is_training = (
-            exchanges,
-            kind,
-            name,
-            rows,
-            work,
-            is_training,
-        )
+        self.exchanges = exchanges
+        self.kind = kind
+        self.name = name
+        self.rows = rows
+        self.work = work
+        self.is_training = is_training
         self.position: Position = ()
-        self.num_computing = 0  # the rows that this machine has last begun to compute
+        self.num_computing = 0
 
     @property
     def num_samples(self) -> int:
-        """The size of the batch, also if the call has no rows to divide."""
+        """The batch size, even if the forward pass can't be sharded."""
         return self.rows
 
     @cached_property
     def mark(self) -> Fingerprint:
+        """The fingerprint of the weights, inputs and optimizer settings, which peers compare to detect divergence."""
         return self.exchanges.drift.widen(self._fingerprint())
 
     @abstractmethod
     def _fingerprint(self) -> Fingerprint: ...
 
     def wait_for_device(self) -> None:  # noqa: B027
-        """Wait until the device has done its work, so that the clock measures it."""
+        """Synchronize the device, so that timings include its queued kernels."""
 
     @property
     @abstractmethod
     def is_pure(self) -> bool:
-        """Whether the call does nothing but compute its results, so that a machine may leave it out."""
+        """Whether the forward pass has no side effects, so that a peer may skip it."""
 
     @property
     @abstractmethod
     def has_parts(self) -> bool:
-        """Whether the calls inside this one may be divided instead."""
+        """Whether the forward passes of its submodules may be sharded instead."""
 
     @abstractmethod
     def prepare(self) -> bool:
-        """Return whether this very call can be divided."""
+        """Prepare to compute shards, and return whether this particular batch can be sharded."""
 
     @abstractmethod
     def shard(self, rows: range) -> tuple[bytes, bool]:
-        """Compute some rows. Return (the packed results, whether they are free of NaN). Raises Contradicted."""
+        """Compute the shard with this sample range.
+
+        Returns:
+            The serialized outputs, and whether they are free of NaN.
+
+        Raises:
+            Contradicted: If the shard shows that the forward pass is not shardable after all.
+        """
 
     @abstractmethod
     def take(self, entry: Entry) -> Any:
-        """Return the result of the call from its entry, or MISSING."""
+        """Build the result from a log entry. Return `MISSING` if the entry is unusable."""
 
     @abstractmethod
-    def whole(self) -> tuple[Any, bytes]:
-        """Compute a pure call. Return (its result, the packed result)."""
+    def run_replicated(self) -> tuple[Any, bytes]:
+        """Compute the full batch of a pass without side effects. Return the result, and its serialized form for the log."""
 
     @abstractmethod
-    def plain(self) -> Any:
-        """Compute the call as the script would."""
+    def run_unchanged(self) -> Any:
+        """Run the forward pass as the script would without Grapevine."""
 
 
 def rows_of(division: Division) -> dict[int, range]:
-    """Return the rows of each shard."""
-    found, start = {}, 0
+    """Convert shard sizes to consecutive sample ranges."""
+    found = {}
+    start = 0
     for shard, count in division.items():
-        found[shard], start = range(start, start + count), start + count
+        found[shard] = range(start, start + count)
+        start += count
     return found
 
 
 def carry_out(work: Work, position: Position) -> Any:
-    """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
-    exchanges, work.position = work.exchanges, position
+    """Run a forward pass and return its result. If the device runs out of memory, use another peer's outputs and request smaller shards."""
+    exchanges = work.exchanges
+    work.position = position
     work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
     try:
         with exchanges.gain.calling(work.kind, work.work):
-            return _carry_out(work, position)
+            return _dispatch(work, position)
     except torch.OutOfMemoryError as error:
         if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
             raise
@@ -118,51 +141,59 @@ def carry_out(work: Work, position: Position) -> Any:
         with exchanges.inside():
             if (entry := exchanges.wait_for(position)) is None:
                 raise
-            costs, half = work.kind.costs, max(work.num_computing // 2, 1)
+            costs = work.kind.costs
+            half = max(work.num_computing // 2, 1)
             if not 0 < costs.max_rows <= half:
                 costs.max_rows = half
                 exchanges.gain.report_at_once()
                 print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, half))
             if not entry.division:
                 exchanges.fall_behind()
-            if (result := _take(work, entry)) is MISSING:
+            if (result := _result_from_entry(work, entry)) is MISSING:
                 raise
             return result
 
 
-def _carry_out(work: Work, position: Position) -> Any:
-    exchanges, kind = work.exchanges, work.kind
-    sheet, account = exchanges.gain.sheet, whole_account(kind)
+def _dispatch(work: Work, position: Position) -> Any:
+    """Shard a forward pass or read it from the log if possible. Otherwise replicate it, time it and log its outputs."""
+    exchanges = work.exchanges
+    kind = work.kind
+    sheet = exchanges.gain.sheet
+    account = whole_account(kind)
     bypasses = exchanges.gain.bypass.is_active and exchanges.is_exact
     reports_rarely = bypasses or kind.number in exchanges.link.view.plan.teams
     entry = exchanges.lookup(position, will_exchange=reports_rarely, kind=kind.number)
-    if bypasses if entry is None else entry.name == work.name + BYPASSED:
+    is_bypassed = bypasses if entry is None else entry.name == work.name + BYPASSED
+    if is_bypassed:
         return _bypass(work, position)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if team and exchanges.is_exact:
         with sheet.on(sheet.phase):
-            _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
+            _ = work.mark  # this waits for earlier kernels, whose time must not count for this forward pass
     if entry is not None or team:
         with exchanges.inside():
             if team and exchanges.is_open(position):
-                entry = _share(work, team)
-            if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
-                return result
+                entry = _shard_or_veto(work, team)
+            if entry is not None and entry.position == position:
+                result = _result_from_entry(work, entry)
+                if result is not MISSING:
+                    return result
     kind.costs.laps.add("whole", work.work)
     if work.is_training:
         exchanges.gain.whole_calls.setdefault(kind, 0.0)
-    is_inside = entry is not None and entry.position != position
-    if (work.has_parts and not (work.is_pure and entry is not None and not is_inside)) or (
-        is_inside and not exchanges.is_exact
-    ):
+    has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
+    has_own_entry = entry is not None and not has_inner_entry
+    may_shard_submodules = work.has_parts and not (work.is_pure and has_own_entry)
+    if may_shard_submodules or (has_inner_entry and not exchanges.is_exact):
         with exchanges.scope(position), sheet.on(account):
-            result = work.plain()
+            result = work.run_unchanged()
         return _log(work, (*position, LAST), result)
     with sheet.on(sheet.phase):
         work.wait_for_device()
-    began, work.num_computing = time.monotonic(), work.rows
+    began = time.monotonic()
+    work.num_computing = work.rows
     with exchanges.inside(account):
-        result, data = work.whole() if work.is_pure else (work.plain(), None)
+        result, data = work.run_replicated() if work.is_pure else (work.run_unchanged(), None)
         work.wait_for_device()
     seconds = time.monotonic() - began
     kind.whole_seconds += seconds
@@ -175,17 +206,11 @@ def _carry_out(work: Work, position: Position) -> Any:
     was_measured = kind.costs.whole_rate
     kind.costs.add_whole(work.work, seconds)
     is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
-    exchanges.record(
-        Entry(
-            position,
-            work.name,
-            work.mark if is_marked and work.is_training and exchanges.is_exact else None,
-            seconds=seconds,
-            data=join([data]),
-        )
-    )
+    fingerprint = work.mark if is_marked and work.is_training and exchanges.is_exact else None
+    exchanges.record(Entry(position, work.name, fingerprint, seconds=seconds, data=join([data])))
     exchanges.drift.see_whole_call()
-    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:  # so the plan arrives before the next call
+    # Report the first measurement immediately, so that the plan arrives before the next forward pass.
+    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:
         exchanges.gain.report_at_once()
         with exchanges.inside():
             exchanges.ask("", (*position, 0))
@@ -193,33 +218,46 @@ def _carry_out(work: Work, position: Position) -> Any:
 
 
 def _bypass(work: Work, position: Position) -> Any:
-    """Compute a call as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
+    """Run a forward pass as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
     exchanges = work.exchanges
     if work.is_training:
         exchanges.gain.whole_calls.setdefault(work.kind, 0.0)
     with exchanges.inside(whole_account(work.kind)):
-        result = work.plain()
+        result = work.run_unchanged()
     exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
     exchanges.drift.see_whole_call()
     return log(exchanges, position, work.name + BYPASSED, result, is_training=work.is_training)
 
 
-def _share(work: Work, team: dict[int, float]) -> Entry | None:
-    """Return the entry of a call that the plan shares. If one machine can't divide it, none does, and all adopt its obstacle."""
-    exchanges, kind = work.exchanges, work.kind
-    answer = _divide(work, team)
+def _shard_or_veto(work: Work, team: dict[int, float]) -> Entry | None:
+    """Shard a forward pass as the leader planned, and return its log entry if there is one.
+
+    A peer that can't shard it sends a veto. Then all peers replicate it, and adopt that peer's reason.
+    """
+    exchanges = work.exchanges
+    kind = work.kind
+    answer = _run_sharded(work, team)
     if answer is None and exchanges.is_open(work.position):
         answer = exchanges.veto(work.position, kind.number, kind.recipe.obstacle if kind.recipe else "")
     if not isinstance(answer, Whole):
         return answer
     if answer.obstacle and kind.recipe is not None and not kind.recipe.obstacle:
         kind.refuse(answer.obstacle)
-    return exchanges.lookup(work.position)  # a machine that has passed the call can have an entry of an earlier leader
+    return exchanges.lookup(work.position)  # a peer that is ahead can have an entry from a previous leader
 
 
-def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
-    """Exchange the shards of a call, if it can be divided."""
-    exchanges, kind = work.exchanges, work.kind
+def _run_sharded(work: Work, team: dict[int, float]) -> Entry | Whole | None:
+    """Compute this peer's shard and all-gather the outputs.
+
+    Args:
+        work: The forward pass.
+        team: Each peer's share of the batch.
+
+    Returns:
+        The log entry with all outputs, the leader's decision to replicate, or None if this peer can't shard the pass.
+    """
+    exchanges = work.exchanges
+    kind = work.kind
     if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
         return None
     division = divide_rows(team, work.rows, exchanges.gain.min_rows(kind))
@@ -229,10 +267,12 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
 
     def compute(shard: int, division: Division) -> tuple[bytes, bool]:
         if (rows := rows_of(division)[shard]) not in done:
-            began, work.num_computing = time.monotonic(), len(rows)
+            began = time.monotonic()
+            work.num_computing = len(rows)
             with exchanges.gain.sheet.on("shards again" if done else "shards"):
                 done[rows] = work.shard(rows)
-            seconds, fraction = time.monotonic() - began, len(rows) / work.rows
+            seconds = time.monotonic() - began
+            fraction = len(rows) / work.rows
             if len(done) == 1:
                 kind.costs.add_shard(work.work * fraction, seconds)
                 exchanges.gain.add_shard(kind, fraction, seconds)
@@ -246,8 +286,10 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
         return None
 
 
-def _take(work: Work, entry: Entry) -> Any:
-    exchanges, costs = work.exchanges, work.kind.costs
+def _result_from_entry(work: Work, entry: Entry) -> Any:
+    """Return the result from a log entry and update the statistics. Return `MISSING` if this peer must compute the pass itself."""
+    exchanges = work.exchanges
+    costs = work.kind.costs
     may_skip = exchanges.link.view.may_skip and entry.fingerprint is not None
     if not work.is_pure or (exchanges.is_exact and not entry.division and not may_skip):
         return MISSING
@@ -260,21 +302,23 @@ def _take(work: Work, entry: Entry) -> Any:
     result = work.take(entry)
     if result is not MISSING:
         exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
-        has_rows = exchanges.slot in entry.sources.values()
-        costs.laps.add(
-            "shared" if has_rows and exchanges.is_exact else "logged" if entry.division else "skipped", work.work
-        )
-        if not has_rows:
+        has_own_shard = exchanges.slot in entry.sources.values()
+        if has_own_shard and exchanges.is_exact:
+            costs.laps.add("shared", work.work)
+        else:
+            costs.laps.add("logged" if entry.division else "skipped", work.work)
+        if not has_own_shard:
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division and exchanges.is_exact:
             exchanges.gain.add_sharded(work.kind)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
-            costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
+            costs.num_shared += 1
+            costs.num_exchanges += 1
     return result
 
 
 def _log(work: Work, position: Position, result: Any) -> Any:
-    """Log the result of a call that every machine must run. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    """Log the result of a pass that every peer must run. A fast-forwarding peer instead overwrites it with the logged values."""
     return log(work.exchanges, position, work.name, result, is_training=work.is_training)
 
 

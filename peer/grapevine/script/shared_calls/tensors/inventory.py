@@ -1,4 +1,4 @@
-"""The submodules and parameters of a model. A fast-forward reuses them, because listing them takes longer than the rest of its call."""
+"""Lists the submodules and parameters of a model. A fast-forward caches the lists, because building them would dominate its time."""
 
 from __future__ import annotations
 
@@ -16,10 +16,20 @@ _requires_grad = attrgetter("requires_grad")
 
 
 class Inventory:
-    """What a module contains at present. It does not keep the module itself alive."""
+    """The current contents of a module. It does not keep the module itself alive.
+
+    Attributes:
+        parameters: All parameters.
+        submodules: All modules inside it.
+        requires_grad: The flag of each parameter.
+        trained: The parameters that require gradients.
+        has_hooks: Whether the script registered hooks that prevent sharding.
+        is_functional: Whether plain tensors replace some parameters.
+    """
 
     def __init__(self, module: nn.Module) -> None:
-        layers, self.parameters = list(module.modules()), list(module.parameters())
+        layers = list(module.modules())
+        self.parameters = list(module.parameters())
         self.submodules = layers[1:]
         self.requires_grad: list[bool] = list(map(_requires_grad, self.parameters))
         self.trained = list(compress(self.parameters, self.requires_grad))
@@ -28,11 +38,14 @@ class Inventory:
 
 
 class ReusableInventory(Inventory):
+    """An inventory that can cheaply check whether it is still up to date."""
+
     def __init__(self, module: nn.Module) -> None:
         super().__init__(module)
         layers = [module, *self.submodules]
         tables: list[dict[str, Any]] = [*map(own_children, layers), *map(own_parameters, layers)]
-        self._empty, self._views = [each for each in tables if not each], [each.values() for each in tables if each]
+        self._empty = [each for each in tables if not each]
+        self._views = [each.values() for each in tables if each]
         self._values = list(chain.from_iterable(self._views))
         self._num_hooks = RemovableHandle.next_id
 

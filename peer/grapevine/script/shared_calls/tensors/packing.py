@@ -1,4 +1,4 @@
-"""Turns the results of a call into bytes and back. The bytes describe tensors only, so they can't make another machine run code."""
+"""Serializes the outputs of a forward pass. The format holds only tensors and JSON, so it can't make another peer run code."""
 
 from __future__ import annotations
 
@@ -15,21 +15,31 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import join, split
 from grapevine.script.devices.transfers import bytes_of, fetch
 
-#: A result travels with its call, and is logged, if it has at most so many bytes: in training, in an evaluation, and inside an object
-#: together with the other ones there. All results of a call have at most the last number.
+#: An output up to this size is sent and logged with its forward pass, in training and in evaluation. Larger ones are gathered on demand.
 TRAINING_BYTES: Final = 1 << 18
 EVALUATION_BYTES: Final = 1 << 20
+#: The limit for the total size of the outputs inside objects, such as a key-value cache.
 OBJECT_BYTES: Final = 1 << 14
+#: The limit for the total size of the outputs that are sent with one forward pass.
 CALL_BYTES: Final = 1 << 21
-#: A full log keeps the values of tensors with so few elements, such as a loss.
+#: When the log is full, it keeps only the values of tensors with at most this many elements, such as a loss.
 FEW: Final = 16
-#: Headers repeat in each step. Those of at most so many bytes are parsed only once.
+#: Headers repeat in every step, so those up to this size are parsed only once.
 CACHED_BYTES: Final = 1 << 12
 
 
 class Packed(NamedTuple):
-    """One result of a shard. dim: that of its rows; -1: the shards are added up, each times its weight; -2: it is the same for all shards.
-    travels: whether its value travels with the call. value: None if it does not, or if the log has forgotten it."""
+    """One output tensor of a shard, as it is sent and logged.
+
+    Attributes:
+        dtype: Its dtype.
+        shape: Its shape in this shard.
+        requires_grad: Whether it requires a gradient.
+        dim: Its batch dimension, `ADDED` if the shards are summed, or `SAME` if it is equal in all shards.
+        weight: The shard's weight in that sum.
+        travels: Whether its values are sent with the forward pass, rather than gathered on demand.
+        value: Its values, or None if they are not sent or the log dropped them.
+    """
 
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -45,6 +55,7 @@ SAME: Final = -2
 
 
 def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 1.0) -> Packed:
+    """Return a tensor as a `Packed`, which includes its values only if `travels` is set."""
     return Packed(
         tensor.dtype,
         tuple(tensor.shape),
@@ -57,13 +68,23 @@ def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 
 
 
 def travelling(sizes: Sequence[int], in_objects: Collection[int], *, is_training: bool) -> list[bool]:
-    """Return which results travel with their call. sizes: their bytes for the whole batch. in_objects: the numbers of those in objects."""
-    limit, left = TRAINING_BYTES if is_training else EVALUATION_BYTES, CALL_BYTES
+    """Return for each output whether it is small enough to be sent with its forward pass.
+
+    Args:
+        sizes: The size of each output for the full batch, in bytes.
+        in_objects: The indices of the outputs that are attributes of objects, such as a key-value cache.
+        is_training: Whether the lower limit for training applies.
+    """
+    limit = TRAINING_BYTES if is_training else EVALUATION_BYTES
+    left = CALL_BYTES
     are_objects_small = sum(sizes[number] for number in in_objects) <= OBJECT_BYTES
     chosen = []
     for number, size in enumerate(sizes):
-        chosen.append(size <= 8 * FEW or (size <= min(limit, left) and (are_objects_small or number not in in_objects)))
-        left -= size * chosen[-1]
+        is_tiny = size <= 8 * FEW
+        fits = size <= min(limit, left) and (are_objects_small or number not in in_objects)
+        chosen.append(is_tiny or fits)
+        if chosen[-1]:
+            left -= size
     return chosen
 
 
@@ -77,29 +98,44 @@ def on_host(results: Sequence[Packed]) -> list[Packed]:
 
 
 def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
-    """Return the bytes of results. extra: further values, as JSON can store them."""
-    rows, values = [], ([], [])  # type: list[Any], tuple[list[bytes], list[bytes]]
+    """Serialize outputs, along with any JSON value in `extra`.
+
+    There are three sections: a JSON header, the small tensors and the large tensors. A full log drops the last one.
+    """
+    rows: list[Any] = []
+    small: list[bytes] = []
+    large: list[bytes] = []
     for each in on_host(results):
-        rows.append([str(each.dtype)[6:], *each[1:6]])
+        dtype = str(each.dtype).removeprefix("torch.")
+        rows.append([dtype, each.shape, each.requires_grad, each.dim, each.weight, each.travels])
         if each.value is not None:
-            values[each.value.numel() > FEW].append(bytes_of(each.value).numpy().tobytes())
-    return join([json.dumps([rows, extra]).encode(), *map(b"".join, values)])
+            section = large if each.value.numel() > FEW else small
+            section.append(bytes_of(each.value).numpy().tobytes())
+    return join([json.dumps([rows, extra]).encode(), b"".join(small), b"".join(large)])
 
 
 def unpack(data: bytes) -> tuple[list[Packed], Any]:
-    """Return the arguments of `pack`. Raises ValueError if the bytes are invalid."""
+    """Return the outputs and the extra value that `pack` serialized.
+
+    Raises:
+        ValueError: If the bytes are invalid.
+    """
     try:
         header, *values = split(data)
         described, extra = (_read_known_header if len(header) <= CACHED_BYTES else _read_header)(header)
-        results, starts = [], [0, 0]
+        results = []
+        starts = [0, 0]
         for each in described:
-            dtype, count, value = each.dtype, math.prod(each.shape), None
-            if each.travels and (part := int(count > FEW)) < len(values):
-                start, starts[part] = starts[part], starts[part] + count * dtype.itemsize
-                content = bytearray(values[part][start : starts[part]])
-                value = (torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)).view(
-                    each.shape
-                )
+            dtype = each.dtype
+            count = math.prod(each.shape)
+            value = None
+            section = 1 if count > FEW else 0
+            if each.travels and section < len(values):
+                start = starts[section]
+                starts[section] += count * dtype.itemsize
+                content = bytearray(values[section][start : starts[section]])
+                flat = torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)
+                value = flat.view(each.shape)
             results.append(Packed(*each[:-1], value))
     except (TypeError, AttributeError, RuntimeError, RecursionError):
         raise ValueError("invalid results") from None
@@ -107,8 +143,9 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
 
 
 def _read_header(header: bytes) -> tuple[list[Packed], Any]:
-    """Return (the results without their values, the further values)."""
-    (rows, extra), results = json.loads(header), []
+    """Parse and validate a header. Return the outputs without their values, and the extra value."""
+    rows, extra = json.loads(header)
+    results = []
     for name, shape, requires_grad, dim, weight, travels in rows:
         dtype = getattr(torch, name)
         if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):

@@ -1,13 +1,16 @@
-"""The experiments of a trial, for one way to cut the arguments.
+"""The experiments of a shardability check, for one choice of batch dimensions.
 
-1. A few rows go forward and backward. This shows side effects, and the form of the results.
-2. The real batch is computed at once and in two pieces, without gradients.
-3. The few rows are computed in two pieces too, with gradients. These show a dependence that the results hide, as behind a layer of zeros.
+1. A probe batch of a few samples runs forward and backward. This reveals side effects and the structure of the outputs.
+2. The real batch runs once in full and once as two shards, without gradients.
+3. The probe batch also runs as two shards, with gradients. These reveal dependencies between samples that the outputs hide,
+   for example behind a zero-initialized layer.
 
-If the few rows are the whole batch, 2 and 3 use the same pieces.
+If the probe batch is the full batch, experiments 2 and 3 use the same shards.
 
-Results that differ between shapes must pass two more tests. At the same shape, where a device rounds in the same way, rows must not depend
-on the other rows. And the difference must not exceed the measured effect of rounding (rounding.py)."""
+Kernels round differently for different shapes, so the outputs may differ slightly. They must then pass two more tests. At a fixed
+batch shape, a sample's outputs must not depend on the other samples. And the difference must not exceed the measured effect of
+rounding (rounding.py).
+"""
 
 from __future__ import annotations
 
@@ -29,27 +32,36 @@ from grapevine.script.shared_calls.profile.recipe import (
     Join,
     Recipe,
 )
-from grapevine.script.shared_calls.tensors.rows import cut_rows, take_rows
+from grapevine.script.shared_calls.tensors.rows import cut_rows, slice_samples
 from grapevine.script.shared_calls.trials.joins import EQUAL, Pieces, is_telling, possible_joins, weight_of
 from grapevine.script.shared_calls.trials.observing import Seen
 from grapevine.script.shared_calls.trials.rounding import SMALL_COUNT, error_of
 from grapevine.script.shared_calls.trials.sandbox import How, Run
 
-#: An error may be so many times the measured one.
+#: An error may exceed the measured rounding error by this factor.
 MARGIN: Final = 3.0
-#: No measurement excuses a larger relative error of a result.
+#: A larger relative error of an output is never attributed to rounding.
 LARGEST_ERROR: Final = 0.5
 #: Gradients with a smaller relative error are equal.
 EQUAL_GRADIENTS: Final = 1e-3
-#: Rounding can switch a ReLU, and change the gradient of a few rows by much. So gradients must differ for so many sets of rows.
-NUM_SETS: Final = 3
-#: A call that decides by random numbers is also tried with these values.
+#: Rounding can flip a ReLU, which changes the gradient of a small batch a lot. So the check fails only if this many probe batches differ.
+NUM_PROBES: Final = 3
+#: A model that branches on random numbers is also checked with these values in their place.
 EXTREMES: Final = (1e-4, 1 - 1e-4)
 
 
 class Comparison:
-    """Compares the results of whole batches with those of their pieces, for one way to cut the arguments. Its methods raise Contradicted,
-    and the errors of the module."""
+    """Compares the outputs and gradients of a full batch with those of its shards.
+
+    Its methods raise `Contradicted` if they differ, and propagate the module's own errors.
+
+    Args:
+        run: Runs the module in a sandbox.
+        leaves: The flattened arguments.
+        cuts: The batch dimension of each argument that has one, by leaf index.
+        size: The batch size.
+        first_rows: Samples that the probe batch must include.
+    """
 
     def __init__(
         self,
@@ -59,63 +71,79 @@ class Comparison:
         size: int,
         first_rows: Sequence[int],
     ) -> None:
-        self.cuts, self.size = cuts, size
-        self._compute, self._leaves, self._first_rows = run, leaves, first_rows
+        self.cuts = cuts
+        self.size = size
+        self._compute = run
+        self._leaves = leaves
+        self._first_rows = first_rows
         self._chance = How().chance
-        self._recipe = Recipe("")
-        self._noise: list[float] = []  # the measured rounding of each result
+        self._spec = Recipe("")
+        self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
-        self._independent: set[int] = set()  # the results that have passed the test at the same shape
-        self._pieces: list[Run] = []  # of the whole batch, if their gradients can stand for those of the few rows
+        self._independent: set[int] = set()  # the outputs that passed the independence test
+        self._shard_runs: list[Run] = []  # the shards of the full batch, if the gradient comparison can reuse them
 
-    def _run(self, leaves: Sequence[Any], how: How) -> Run:
-        return self._compute(leaves, how._replace(chance=self._chance))
+    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+        return self._compute(leaves, options._replace(chance=self._chance))
 
     def begin(self, count: int = 0, shift: int = 0) -> Run:
-        """Choose a few rows, and compute them with gradients."""
+        """Choose a probe batch, and run it forward and backward.
+
+        Args:
+            count: Its number of samples. With 0, it has up to three.
+            shift: Different values select different samples.
+        """
         count = min(count or (3 if self.size >= 8 else 2), self.size)
         spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
         rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
-        self._few, self._num_few = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu")), count
-        self._of_few = self._run(self._few, How(seeds=_seeds))
-        return self._of_few
+        self._probe = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
+        self._probe_size = count
+        self._probe_run = self._run(self._probe, How(seeds=_grad_outputs))
+        return self._probe_run
 
     def complete(self, recipe: Recipe) -> Recipe:
-        """Return the recipe with its joins."""
-        self._recipe, size = recipe._replace(num_rows=self.size), self.size
+        """Run the remaining experiments, and return the sharding spec with a merge rule for each output."""
+        self._spec = recipe._replace(num_rows=self.size)
+        size = self.size
         while True:
             try:
                 self._compare_batch(size)
                 break
             except (torch.OutOfMemoryError, MemoryError):
-                if size <= self._num_few:
+                if size <= self._probe_size:
                     raise
-                size = max(size // 2, self._num_few)
+                size = max(size // 2, self._probe_size)
         try:
-            self._compare_few(1)
-        except Exception as error:  # `squeeze` and others treat a single row differently
+            self._compare_probe(1)
+        except Exception as error:  # `squeeze` and others treat a single sample differently
             if self.size < 4 or (isinstance(error, Contradicted) and error.args[0] != SHAPES):
                 raise
             self.begin(5)
-            self._compare_few(2)
-        return self._recipe if "mean" in self._recipe.joins else self._recipe._replace(counts={})
+            self._compare_probe(2)
+        return self._spec if "mean" in self._spec.joins else self._spec._replace(counts={})
 
     def _compare_batch(self, size: int) -> None:
+        """Compare the outputs of the first `size` samples with those of two shards."""
         leaves = cut_rows(self._leaves, self.cuts, range(size))
-        whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
-        split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1  # an odd number divides groups of rows
+        whole = self._probe_run if self._probe_size == self.size else self._run(leaves, How())
+        # An odd split point cuts through groups of related samples, such as pairs.
+        split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1
         halves = range(split), range(split, size)
         if whole.gradients:
             self._compare_with_gradients(halves)
         else:
             self._compare(leaves, whole, [How(self.cuts, rows) for rows in halves])
-        if not any(map(is_telling, whole.results, self._recipe.joins)):
+        if not any(map(is_telling, whole.results, self._spec.joins)):
             raise Contradicted(UNCLEAR)
 
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
-        """Compare a batch of only the few rows. The backward passes need the joins, which are known only after both pieces.
-        So each piece guesses them, and its gradients are used if it was right."""
-        whole, guesses = self._of_few, dict[range, tuple[tuple[Join, ...], float]]()
+        """Compare the outputs if the probe batch is the full batch, and compute the shards' gradients in the same runs.
+
+        The backward passes need the merge rules, which are known only after both shards ran. So each shard guesses them, and the
+        gradients are reused if the guesses were right.
+        """
+        whole = self._probe_run
+        guesses: dict[range, tuple[tuple[Join, ...], float]] = {}
 
         def seeds(rows: range, results: list[Tensor], seen: Seen) -> list[Tensor | None]:
             if len(results) != len(whole.results):
@@ -123,89 +151,107 @@ class Comparison:
             joins = tuple(possible_joins(each, [part])[0] for each, part in zip(whole.results, results, strict=True))
             pairs = zip(seen.denominators, whole.seen.denominators, strict=False)
             share = next((own / total for own, total in pairs if total and own != total), len(rows) / self.size)
-            found = self._weighted_seeds(rows, joins, share)
-            if any(seed is not None and seed.shape != part.shape for seed, part in zip(found, results, strict=True)):
+            found = self._weighted_grad_outputs(rows, joins, share)
+            if any(
+                grad_output is not None and grad_output.shape != part.shape
+                for grad_output, part in zip(found, results, strict=True)
+            ):
                 return [None] * len(results)
             guesses[rows] = joins, share
             return found
 
         def is_right(rows: range) -> bool:
-            (joins, share), recipe = guesses.get(rows, ((), 0.0)), self._recipe
+            joins, share = guesses.get(rows, ((), 0.0))
+            recipe = self._spec
             return joins == recipe.joins and (
-                "mean" not in joins or math.isclose(share, self._share(recipe.counts, self._few, rows), rel_tol=EQUAL)
+                "mean" not in joins
+                or math.isclose(share, self._weight_in_mean(recipe.counts, self._probe, rows), rel_tol=EQUAL)
             )
 
-        runs = self._compare(self._few, whole, [How(self.cuts, rows, partial(seeds, rows)) for rows in halves])
-        self._pieces = runs if all(map(is_right, halves)) else []
+        runs = self._compare(self._probe, whole, [How(self.cuts, rows, partial(seeds, rows)) for rows in halves])
+        self._shard_runs = runs if all(map(is_right, halves)) else []
 
-    def _compare_few(self, split: int) -> None:
-        halves = range(split), range(split, self._num_few)
-        self._recipe = self._recipe._replace(min_rows=split)
-        if self._num_few == self.size and not (self._of_few.gradients or self._of_few.seen.decides):
+    def _compare_probe(self, split: int) -> None:
+        """Compare the gradients of the probe batch with those of two shards, the first of which has `split` samples."""
+        halves = range(split), range(split, self._probe_size)
+        self._spec = self._spec._replace(min_rows=split)
+        if self._probe_size == self.size and not (self._probe_run.gradients or self._probe_run.seen.decides):
             return
-        for number in range(1, NUM_SETS + 1):
-            hows = [How(self.cuts, rows, partial(self._seeds_of, rows)) for rows in halves]
-            pieces, self._pieces = self._pieces or self._compare(self._few, self._of_few, hows), []
+        for number in range(1, NUM_PROBES + 1):
+            shard_options = [How(self.cuts, rows, partial(self._grad_outputs_of, rows)) for rows in halves]
+            pieces = self._shard_runs or self._compare(self._probe, self._probe_run, shard_options)
+            self._shard_runs = []
             if self._has_same_gradients(pieces):
                 break
-            if number == NUM_SETS:
+            if number == NUM_PROBES:
                 raise Contradicted(MIXES)
-            self.begin(self._num_few, number)
-        if self._of_few.seen.decides:
+            self.begin(self._probe_size, number)
+        if self._probe_run.seen.decides:
             self._compare_branches(halves)
 
     def _compare_branches(self, halves: Sequence[range]) -> None:
-        usual = self._of_few.results
+        """Repeat the comparison with extreme random numbers, to cover the branches that the model takes at random."""
+        usual = self._probe_run.results
         for chance in EXTREMES:
             self._chance = chance
-            self._of_few = run = self._run(self._few, How())
+            self._probe_run = run = self._run(self._probe, How())
             if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
                 self._independent.clear()
-                self._compare(self._few, run, [How(self.cuts, rows) for rows in halves])
+                self._compare(self._probe, run, [How(self.cuts, rows) for rows in halves])
 
     def repeats_results(self) -> bool:
-        """Return whether a second call has the results of the first one."""
-        again = self._run(self._few, How(repeats=True)).results
-        return max(map(error_of, again, self._of_few.results), default=0.0) <= EQUAL
+        """Return whether a second consecutive forward pass has the same outputs as the first."""
+        again = self._run(self._probe, How(repeats=True)).results
+        return max(map(error_of, again, self._probe_run.results), default=0.0) <= EQUAL
 
-    def _compare(self, leaves: list[Any], whole: Run, hows: Sequence[How]) -> list[Run]:
-        """Compute two pieces, and compare their results with the whole ones. The first comparison finds the joins."""
+    def _compare(self, leaves: list[Any], whole: Run, shard_options: Sequence[How]) -> list[Run]:
+        """Run two shards, and compare their merged outputs with those of the full batch. The first comparison chooses the merge rules.
+
+        Returns:
+            The runs of the shards, without their outputs to save memory.
+        """
         if _has_nan(whole):
             raise Contradicted(UNCLEAR)
-        runs, recipe = [self._run(leaves, how) for how in hows], self._recipe
-        halves = [how.rows for how in hows if isinstance(how.rows, range)]
+        runs = [self._run(leaves, options) for options in shard_options]
+        recipe = self._spec
+        halves = [options.rows for options in shard_options if isinstance(options.rows, range)]
         if not all(recipe.form and run.form.matches(recipe.form) for run in (whole, *runs)):
             raise Contradicted(RESULTS)
         denominators = [run.seen.denominators for run in (whole, *runs)]
-        ways = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
-        ways = None if ways is None else counts.narrow(recipe.counts, ways)
-        pieces = Pieces(halves, None if ways is None else [self._share(ways, leaves, rows) for rows in halves])
+        rules = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
+        rules = None if rules is None else counts.narrow(recipe.counts, rules)
+        pieces = Pieces(
+            halves, None if rules is None else [self._weight_in_mean(rules, leaves, rows) for rows in halves]
+        )
         columns = [(each, [run.results[number] for run in runs]) for number, each in enumerate(whole.results)]
         if any(part.dim() != each.dim() for each, parts in columns for part in parts):
             raise Contradicted(SHAPES)
         joins = recipe.joins or tuple(pieces.best_join(*column) for column in columns)
-        self._recipe = recipe._replace(joins=joins, counts=recipe.counts if ways is None else ways)
+        self._spec = recipe._replace(joins=joins, counts=recipe.counts if rules is None else rules)
         errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
         del columns
         runs = [run._replace(results=[]) for run in runs]
-        if unequal := {number: error for number, error in enumerate(errors) if error > EQUAL}:
+        unequal = {number: error for number, error in enumerate(errors) if error > EQUAL}
+        if unequal:
             is_rounding = (
                 max(errors) < LARGEST_ERROR
                 and self._are_independent(unequal.keys() - self._independent, leaves, whole, halves[1].stop)
-                and self._are_rounded(unequal, leaves, whole)
+                and self._is_rounding_error(unequal, leaves, whole)
             )
             if not is_rounding:
                 raise Contradicted(MIXES)
         return runs
 
-    def _share(self, ways: counts.Counts, leaves: list[Any], rows: range) -> float:
-        return float(counts.weights_of(ways, leaves, self.cuts)[0][rows.start : rows.stop].sum())
+    def _weight_in_mean(self, rules: counts.Counts, leaves: list[Any], rows: range) -> float:
+        """Return the weight of these samples in a mean over the batch."""
+        return float(counts.weights_of(rules, leaves, self.cuts)[0][rows.start : rows.stop].sum())
 
-    # the same shape
+    # Independence tests, which keep the batch shape fixed
 
     def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
-        """Return whether these results pass the tests at the same shape. Each test runs once, for all results of its kind."""
-        joins, errors = self._recipe.joins, dict[int, float]()
+        """Return whether the outputs with these indices treat samples independently. Each test covers all outputs that it applies to."""
+        joins = self._spec.joins
+        errors: dict[int, float] = {}
         if any(isinstance(joins[number], int) for number in numbers):
             errors |= self._errors_of_kept_rows(leaves, whole, size)
         if not all(isinstance(joins[number], int) for number in numbers):
@@ -213,61 +259,69 @@ class Comparison:
         self._independent |= errors.keys()
         if max(errors.values(), default=0.0) <= EQUAL:
             return True
-        # A kernel that adds with atomics has other results each time. Then only the measured rounding is a limit.
+        # A kernel that uses atomic additions is nondeterministic. Then the limit is the difference between two identical runs.
         again = self._run(leaves, How()).results
         return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
 
     def _errors_of_kept_rows(self, leaves: list[Any], whole: Run, size: int) -> dict[int, float]:
-        """Keep a quarter of the rows, and replace the others by the last kept one. Rows that are sorted by length stay so."""
+        """Return how much the per-sample outputs of the first quarter of the batch change when the other samples are replaced.
+
+        The replacement is the last kept sample, so a batch that is sorted by length stays sorted.
+        """
         kept = range(-(-size // 4))
         run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
-        # If the data decide about the shapes inside, as with a mixture of experts, this is no comparison at the same shape.
+        # If inner shapes depend on the data, as in a mixture of experts, the two runs round differently and can't be compared.
         errors = {}
-        for number, join in enumerate(self._recipe.joins):
+        for number, join in enumerate(self._spec.joins):
             if isinstance(join, int):
-                found, expected = (take_rows(each.results[number], join, kept, size) for each in (run, whole))
+                found, expected = (slice_samples(each.results[number], join, kept, size) for each in (run, whole))
                 errors[number] = error_of(found, expected) if run.seen.path == whole.seen.path else 0.0
         return errors
 
     def _errors_of_pairs(self) -> dict[int, float]:
-        """For a sum over independent rows, f(a, b) + f(b, a) = f(a, a) + f(b, b)."""
-        numbers = [number for number, join in enumerate(self._recipe.joins) if not isinstance(join, int)]
-        shares = counts.weights_of(self._recipe.counts, self._few, self.cuts)[0]
-        terms, paths = {number: list[Tensor]() for number in numbers}, set()
+        """Return how much each reduced output violates f(a, b) + f(b, a) = f(a, a) + f(b, b), which holds for independent samples."""
+        numbers = [number for number, join in enumerate(self._spec.joins) if not isinstance(join, int)]
+        shares = counts.weights_of(self._spec.counts, self._probe, self.cuts)[0]
+        terms = {number: list[Tensor]() for number in numbers}
+        paths = set()
         for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
-            run = self._run(self._few, How(self.cuts, pair))
+            run = self._run(self._probe, How(self.cuts, pair))
             paths.add(run.seen.path)
             for number in numbers:
-                weight = weight_of(self._recipe.joins[number], float(shares[pair].sum()), 1.0)
+                weight = weight_of(self._spec.joins[number], float(shares[pair].sum()), 1.0)
                 terms[number].append(weight * run.results[number].float().nan_to_num())
             del run
         errors = dict.fromkeys(numbers, 0.0)
-        for number, (ab, ba, aa, bb) in terms.items() if len(paths) == 1 else ():
-            result, roundoff = self._of_few.results[number], self._of_few.seen.scalar_roundoff
+        if len(paths) != 1:
+            return errors
+        for number, (ab, ba, aa, bb) in terms.items():
+            result = self._probe_run.results[number]
+            roundoff = self._probe_run.seen.scalar_roundoff
             roundoff = max(roundoff, torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0)
             errors[number] = error_of(ab + ba, aa + bb, float(aa.norm() + bb.norm())) - MARGIN * roundoff
         return errors
 
-    # measured rounding
+    # Rounding errors
 
-    def _are_rounded(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
-        """Return whether rounding explains these errors. It is measured with the few rows, and if necessary with these."""
+    def _is_rounding_error(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
+        """Return whether rounding explains these errors. Its effect is measured on the probe batch, and if necessary on `leaves`."""
 
         def explains() -> bool:
             floors = [whole.seen.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
-            if max(self._noise) > EQUAL:  # a comparison of rounded floats can give another whole number
+            if max(self._noise) > EQUAL:  # rounding can also change an integer output, such as an argmax
                 floors = [floor or 1 / SMALL_COUNT / MARGIN for floor in floors]
             return all(error <= MARGIN * max(self._noise[number], floors[number]) for number, error in errors.items())
 
         if not self._noise:
-            self._measure(self._few, self._of_few)
+            self._measure_rounding(self._probe, self._probe_run)
         for _ in range(2):  # one measurement of a single number can be small by chance
             if not explains():
-                self._measure(leaves, whole)
+                self._measure_rounding(leaves, whole)
         return explains()
 
-    def _measure(self, leaves: list[Any], plain: Run) -> None:
-        run = self._run(leaves, How(seeds=_seeds if plain.gradients else None, jitters=True))
+    def _measure_rounding(self, leaves: list[Any], plain: Run) -> None:
+        """Repeat the run `plain` with injected rounding errors, and record how much its outputs and gradients change."""
+        run = self._run(leaves, How(seeds=_grad_outputs if plain.gradients else None, jitters=True))
         noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
         self._noise = [*map(max, noise, self._noise or noise)]
         if plain.gradients:
@@ -276,26 +330,33 @@ class Comparison:
             errors = errors.clamp(min=max(float(errors.mean()), plain.seen.roundoff))
             self._gradient_noise = errors if self._gradient_noise is None else errors.maximum(self._gradient_noise)
 
-    # gradients
+    # Gradients
 
-    def _seeds_of(self, rows: range, *_: object) -> list[Tensor | None]:
-        return self._weighted_seeds(rows, self._recipe.joins, self._share(self._recipe.counts, self._few, rows))
+    def _grad_outputs_of(self, rows: range, *_: object) -> list[Tensor | None]:
+        return self._weighted_grad_outputs(
+            rows, self._spec.joins, self._weight_in_mean(self._spec.counts, self._probe, rows)
+        )
 
-    def _weighted_seeds(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
-        """Return the gradients of a piece's results that belong to those of the few rows. share: the piece's weight in a mean."""
+    def _weighted_grad_outputs(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
+        """Return a shard's share of the probe batch's `grad_outputs`. `share` is the shard's weight in a mean."""
         seeds: list[Tensor | None] = []
-        for seed, join in zip(_seeds(self._of_few.results), joins, strict=True):
-            weight = weight_of(join, share, len(rows) / self._num_few)
-            if seed is None or not weight:
+        for grad_output, join in zip(_grad_outputs(self._probe_run.results), joins, strict=True):
+            weight = weight_of(join, share, len(rows) / self._probe_size)
+            if grad_output is None or not weight:
                 seeds.append(None)
             else:
-                seeds.append(take_rows(seed, join, rows, self._num_few) if isinstance(join, int) else weight * seed)
+                seeds.append(
+                    slice_samples(grad_output, join, rows, self._probe_size)
+                    if isinstance(join, int)
+                    else weight * grad_output
+                )
         return seeds
 
     def _has_same_gradients(self, pieces: Sequence[Run]) -> bool:
-        if not self._of_few.gradients:
+        """Return whether the gradients of the two shards sum to those of the probe batch, up to rounding."""
+        if not self._probe_run.gradients:
             return True
-        expected, first, second = (torch.stack(run.gradients) for run in (self._of_few, *pieces))
+        expected, first, second = (torch.stack(run.gradients) for run in (self._probe_run, *pieces))
         if not expected.isfinite().all():
             raise Contradicted(UNCLEAR)
         errors = _gradient_errors(first + second, expected)
@@ -305,7 +366,7 @@ class Comparison:
             return bool((errors <= EQUAL_GRADIENTS + MARGIN * noise).all())
 
         if not explains():
-            self._measure(self._few, self._of_few)
+            self._measure_rounding(self._probe, self._probe_run)
         return explains()
 
 
@@ -313,19 +374,20 @@ def _has_nan(run: Run) -> bool:
     return any(each.is_floating_point() and each.numel() and each.max().isnan() for each in run.results)
 
 
-def _seeds(results: list[Tensor], *_: object) -> list[Tensor | None]:
-    """Return irregular gradients of about the same norm for all results."""
+def _grad_outputs(results: list[Tensor], *_: object) -> list[Tensor | None]:
+    """Return deterministic, irregular `grad_outputs` with about the same norm for all outputs."""
     seeds: list[Tensor | None] = []
     for number, each in enumerate(results):
-        count, seed = each.numel(), None
+        count = each.numel()
+        grad_output = None
         if count and each.is_floating_point():
             pattern = torch.arange(min(count, 1021), device=each.device).add(number + 1).square().sin() / count**0.5
-            seed = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
-        seeds.append(seed)
+            grad_output = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
+        seeds.append(grad_output)
     return seeds
 
 
 def _gradient_errors(found: Tensor, expected: Tensor) -> Tensor:
-    """Return the relative error of each gradient. One that is almost zero is compared with the largest one."""
+    """Return the relative error of each gradient. For a gradient near zero, it is relative to 1% of the largest norm."""
     norms = expected.norm(dim=1)
     return (found - expected).norm(dim=1) / (norms + 0.01 * norms.max() + 1e-30)  # type: ignore[no-any-return]

@@ -1,4 +1,4 @@
-"""Remembers what tensors, arrays and random generators contain, so that a change is noticed and can be undone."""
+"""Takes snapshots of tensors, arrays and random generators, to detect and undo changes."""
 
 from __future__ import annotations
 
@@ -14,18 +14,22 @@ from torch import Tensor, nn
 from grapevine.script.devices.transfers import bytes_of, overwrite
 from grapevine.system.torch_internals import has_storage, storage_id, version_of
 
-#: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger and trained tensors as operators.
+#: Tensors and arrays up to this many elements are copied. For larger or trainable tensors, the check intercepts the writing operators.
 MAX_ELEMENTS: Final = 1 << 16
 KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, numpy.random.Generator, torch.Generator)
 
 
 class Contents:
-    """values: objects of KINDS, or the modules `random` and `numpy.random`."""
+    """A snapshot of the data in tensors, arrays and generators. For large or trainable tensors, it only has the storage and the version.
+
+    Args:
+        values: Instances of `KINDS`, or the modules `random` and `numpy.random`.
+    """
 
     def __init__(self, values: Sequence[Any]) -> None:
         self._tensors = [each for each in values if isinstance(each, Tensor) and has_storage(each)]
         self._data = [each.data for each in self._tensors]  # an assignment to `.data` has no operator and no version
-        self._marks = [*map(_mark, self._tensors)]
+        self._storage_versions = [*map(_storage_version, self._tensors)]
         self._small = defaultdict[torch.device, list[Tensor]](list)
         for each, data in zip(self._tensors, self._data, strict=True):
             if _is_copied(each):
@@ -35,9 +39,9 @@ class Contents:
         self._states = [*map(_state, self._others)]
 
     def has_changed(self) -> bool:
-        """It waits once for each device that has small tensors."""
+        """Return whether anything differs from the snapshot. This synchronizes each device that has small tensors once."""
         return (
-            [*map(_mark, self._tensors)] != self._marks
+            [*map(_storage_version, self._tensors)] != self._storage_versions
             or not all(map(torch.equal, map(_joined, self._small.values()), self._bytes))
             or not all(map(_is_equal, map(_state, self._others), self._states))
         )
@@ -47,11 +51,11 @@ class Contents:
         if not self.has_changed():
             return True
         is_complete = True
-        for tensor, data, (memory, version) in zip(self._tensors, self._data, self._marks, strict=True):
-            if _mark(tensor)[0] != memory:
+        for tensor, data, (memory, version) in zip(self._tensors, self._data, self._storage_versions, strict=True):
+            if _storage_version(tensor)[0] != memory:
                 tensor.data = data
-            if not _is_copied(tensor):
-                is_complete &= _mark(tensor)[1] == version
+            if not _is_copied(tensor) and _storage_version(tensor)[1] != version:
+                is_complete = False
         for tensors, old in zip(self._small.values(), self._bytes, strict=True):
             for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
                 if not torch.equal(bytes_of(each), part):
@@ -59,11 +63,12 @@ class Contents:
         for other, state in zip(self._others, self._states, strict=True):
             if not _is_equal(_state(other), state):
                 _set_state(other, state)
-        self._marks = [*map(_mark, self._tensors)]
+        self._storage_versions = [*map(_storage_version, self._tensors)]
         return is_complete
 
 
 def _is_copied(tensor: Tensor) -> bool:
+    """Return whether the snapshot includes this tensor's values."""
     is_plain = type(tensor) is Tensor or (type(tensor) is nn.Parameter and not tensor.requires_grad)
     return (
         is_plain
@@ -72,7 +77,8 @@ def _is_copied(tensor: Tensor) -> bool:
     )
 
 
-def _mark(tensor: Tensor) -> tuple[int, int]:
+def _storage_version(tensor: Tensor) -> tuple[int, int]:
+    """Return a tensor's storage id and version counter."""
     return storage_id(tensor.untyped_storage()), 0 if tensor.is_inference() else version_of(tensor)
 
 
@@ -81,6 +87,7 @@ def _joined(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def _state(value: Any) -> Any:
+    """Return a copy of a generator's state or of a small array. Return None for a large array."""
     if isinstance(value, numpy.ndarray):
         return value.copy() if value.size <= MAX_ELEMENTS else None
     if isinstance(value, torch.Generator):
@@ -91,14 +98,17 @@ def _state(value: Any) -> Any:
 
 
 def _set_state(value: Any, state: Any) -> None:
+    """Restore what `_state` returned."""
     if isinstance(value, numpy.ndarray):
         value[...] = state
     elif isinstance(value, torch.Generator):
         value.set_state(torch.from_numpy(state))
     elif isinstance(value, numpy.random.Generator):
         value.bit_generator.state = state
+    elif value is random or isinstance(value, random.Random):
+        value.setstate(state)
     else:
-        (value.setstate if value is random or isinstance(value, random.Random) else value.set_state)(state)
+        value.set_state(state)
 
 
 def _is_equal(a: Any, b: Any) -> bool:

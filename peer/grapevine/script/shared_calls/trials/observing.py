@@ -1,5 +1,8 @@
-"""Sees each operator of a call in a trial. It removes random numbers and the statistics of the batch, and stops the call before it writes
-into a tensor of the script."""
+"""Intercepts every operator during a shardability check.
+
+It removes randomness and batch statistics so that runs are comparable, and aborts the forward pass before it modifies one of the
+script's tensors.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from grapevine.script.shared_calls.trials.fixed_random import UNIFORM, replace_d
 from grapevine.script.shared_calls.trials.rounding import jitter, roundoff_of
 from grapevine.system import torch_internals as internals
 
-#: The default generators have this seed in a trial. A generator with another one belongs to the script.
+#: The seed of the default generators during a check. A generator with another seed belongs to the script.
 SEED: Final = 0x6772_6170
 #: The value of the argument `reduction` that means "mean".
 MEAN: Final = 1
@@ -31,9 +34,20 @@ COMPARING: Final = ("eq", "ne", "gt", "ge", "lt", "le")
 T: Final[Any] = Tensor
 
 
-class _Facts(NamedTuple):
-    """What the schema of an operator says. written: the arguments that it changes. draws: whether it uses a random generator.
-    dropout: the argument with its probability. is_view: whether it computes nothing. is_usual: whether no rule below applies to it."""
+class _OperatorInfo(NamedTuple):
+    """The properties of an operator, derived from its schema.
+
+    Attributes:
+        name: Its name, without trailing underscores.
+        arguments: The names of its arguments.
+        defaults: The defaults of `reduction` and `ignore_index`, if it has these arguments.
+        written: The arguments that it modifies.
+        draws: Whether it uses a random generator.
+        dropout: The argument that holds its dropout probability, if any.
+        sums: Whether its summation order, and thus its rounding, can depend on the shape.
+        is_view: Whether it only returns a view.
+        is_usual: Whether it needs no special handling.
+    """
 
     name: str
     arguments: Sequence[str] = ()
@@ -47,21 +61,27 @@ class _Facts(NamedTuple):
 
 
 @cache
-def _facts_of(operator: Any) -> _Facts:
+def _operator_info(operator: Any) -> _OperatorInfo:
+    """Read an operator's properties from its schema."""
     if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
-        return _Facts(operator.name())
-    name, declared = operator.overloadpacket.__name__.rstrip("_"), internals.schema_of(operator).arguments
-    arguments, draws = [each.name for each in declared], torch.Tag.nondeterministic_seeded in operator.tags
+        return _OperatorInfo(operator.name())
+    name = operator.overloadpacket.__name__.rstrip("_")
+    declared = internals.schema_of(operator).arguments
+    arguments = [each.name for each in declared]
+    draws = torch.Tag.nondeterministic_seeded in operator.tags
     written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
     defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
     dropout = next((each for each in DROPOUT if each in arguments), None)
     is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", internals.ITEM_OPERATOR)
     is_usual = not (written or draws or dropout or defaults or is_named or "running_mean" in arguments)
     is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
-    return _Facts(name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual)
+    return _OperatorInfo(
+        name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual
+    )
 
 
 def _tensors(values: Iterable[Any]) -> list[Tensor]:
+    """Return the tensors in nested lists and tuples."""
     found = []
     for value in values:
         if isinstance(value, Tensor):
@@ -72,12 +92,18 @@ def _tensors(values: Iterable[Any]) -> list[Tensor]:
 
 
 class Seen:
-    """What a call has done.
+    """A summary of the operators that one run executed.
 
-    denominators: the numbers by which it has divided, also inside a mean. compared: the whole numbers with which it has compared tensors.
-    draws: whether it has drawn random numbers. decides: whether these are single or uniform, as for a decision.
-    normalizes: whether it has used BatchNorm on its batch.
-    path: a hash of its operators and their shapes. roundoff: of its least precise sums. scalar_roundoff: of its reduced values."""
+    Attributes:
+        denominators: The scalars that it divided by, including those inside means.
+        compared: The integers that it compared tensors with, such as a padding index.
+        draws: Whether it drew random numbers.
+        decides: Whether any of them was a scalar or uniform, so that the model may branch on it.
+        normalizes: Whether it used BatchNorm with batch statistics.
+        path: A hash of its operators and their output shapes.
+        roundoff: The relative rounding error of its least precise summation.
+        scalar_roundoff: The relative rounding error of its least precise scalar.
+    """
 
     def __init__(self) -> None:
         self.denominators: list[float] = []
@@ -88,37 +114,53 @@ class Seen:
 
 
 class Observer(internals.TorchDispatchMode):
-    """statistics: the copies of running statistics, which the call may change. inputs: the tensors with the rows. chance: the random
-    number in decisions. jitters: whether to add rounding errors. obstacle: why it has stopped the call, which may have caught that."""
+    """A dispatch mode that traces one run and prevents side effects on tensors.
+
+    Args:
+        statistics: Copies of the running statistics, which the run may modify.
+        inputs: The tensors that hold the samples.
+        chance: The value that replaces random numbers that the model may branch on.
+        jitters: Whether to inject rounding errors.
+
+    Attributes:
+        seen: The trace so far.
+        obstacle: Why the run was aborted, or empty. It is stored because the model may catch the exception.
+    """
 
     supports_higher_order_operators = True
 
     def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], chance: float, jitters: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.seen, self.obstacle = Seen(), ""
-        self._chance, self._jitters = chance, jitters
-        self._made = set(map(_memory, statistics))
-        self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
+        self.seen = Seen()
+        self.obstacle = ""
+        self._chance = chance
+        self._jitters = jitters
+        self._created = set(map(_memory, statistics))
+        self._sample_dependent = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
     def has_made(self, tensor: Tensor) -> bool:
-        return _memory(tensor) in self._made
+        """Return whether a tensor's memory belongs to this run, so that the run may modify it."""
+        return _memory(tensor) in self._created
 
     @contextmanager
     def observing(self) -> Iterator[None]:
-        with _Functions(self), self:
+        """Trace functions and operators inside a `with` block."""
+        with _FunctionTracer(self), self:
             yield
 
     def stop(self, obstacle: str) -> NoReturn:
+        """Abort the run, with the reason why it is not shardable."""
         self.obstacle = obstacle
         raise Contradicted(obstacle)
 
     def before_write(self, *written: Any) -> None:
+        """Abort the run if it is about to modify a tensor that it did not create."""
         if not all(map(self.has_made, _tensors(written))):
             self.stop(KEEPS)
 
     def before_read(self, tensor: Tensor) -> None:
-        """A float that leaves torch usually goes to a log, and nothing could take it out again."""
-        if tensor.is_floating_point() and _memory(tensor) in self._of_rows:
+        """Abort the run if it converts a float that depends on the samples to Python. Such a value is usually logged, irreversibly."""
+        if tensor.is_floating_point() and _memory(tensor) in self._sample_dependent:
             self.stop(KEEPS)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
@@ -126,59 +168,79 @@ class Observer(internals.TorchDispatchMode):
             return self._dispatch(operator, args, options)
 
     def _dispatch(self, operator: Any, args: Any, options: Any) -> Any:
-        facts, options, seen = _facts_of(operator), options or {}, self.seen
-        if facts.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
+        """Run an operator, and track which tensors are new and which depend on the samples."""
+        info = _operator_info(operator)
+        options = options or {}
+        seen = self.seen
+        if info.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)
         given = set(map(_memory, _tensors((*args, *options.values()))))
-        is_of_rows = not self._of_rows.isdisjoint(given)
-        result = operator(*args, **options) if facts.is_usual else self._run(operator, facts, [*args], {**options})
-        results, is_forward = _tensors((result,)), internals.backward_pass_id() < 0
+        depends_on_samples = not self._sample_dependent.isdisjoint(given)
+        result = (
+            operator(*args, **options) if info.is_usual else self._run_special(operator, info, [*args], {**options})
+        )
+        results = _tensors((result,))
+        is_forward = internals.backward_pass_id() < 0
         for each in results:
             memory = _memory(each)
-            (self._of_rows.add if is_of_rows else self._of_rows.discard)(memory)
-            # The memory of an array of numpy can't be resized, and may belong to the script.
-            if memory not in given or (facts.name == "lift_fresh" and each.untyped_storage().resizable()):
-                self._made.add(memory)
-        if is_of_rows and results and (first := results[0]).is_floating_point() and not first.is_nested:
+            if depends_on_samples:
+                self._sample_dependent.add(memory)
+            else:
+                self._sample_dependent.discard(memory)
+            # Storage that can't be resized comes from a numpy array, which may belong to the script.
+            if memory not in given or (info.name == "lift_fresh" and each.untyped_storage().resizable()):
+                self._created.add(memory)
+        if not (depends_on_samples and results):
+            return result
+        first = results[0]
+        if first.is_floating_point() and not first.is_nested:
             if is_forward:
-                seen.path = hash((seen.path, facts.name, *[each.shape for each in results]))
+                seen.path = hash((seen.path, info.name, *[each.shape for each in results]))
             if not first.dim():
                 seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
-            if facts.sums and first.layout is torch.strided:
-                seen.roundoff = max(seen.roundoff, roundoff := roundoff_of(facts.name, first))
+            if info.sums and first.layout is torch.strided:
+                roundoff = roundoff_of(info.name, first)
+                seen.roundoff = max(seen.roundoff, roundoff)
                 if self._jitters and self.has_made(first):
                     jitter(first, roundoff)
         return result
 
-    def _run(self, operator: Any, facts: _Facts, args: list[Any], options: dict[str, Any]) -> Any:
-        name, named = facts.name, facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
+    def _run_special(self, operator: Any, info: _OperatorInfo, args: list[Any], options: dict[str, Any]) -> Any:
+        """Run an operator that needs special handling: check its side effects, disable its dropout and replace its random numbers."""
+        name = info.name
+        named = info.defaults | dict(zip(info.arguments, args, strict=False)) | options
         if name == internals.ITEM_OPERATOR:
             self.before_read(args[0])
-        self.before_write(*map(named.get, facts.written))
+        self.before_write(*map(named.get, info.written))
         if named.get("training") or named.get("use_input_stats"):  # their schemas hide this write
             self.before_write(named.get("running_mean"), named.get("running_var"))
-        if (generator := named.get("generator")) is not None and generator.initial_seed() != SEED:
+        generator = named.get("generator")
+        if generator is not None and generator.initial_seed() != SEED:
             self.stop(KEEPS)
-        if named.get("scale_grad_by_freq"):  # a few rows would rarely show it
+        if named.get("scale_grad_by_freq"):  # it couples the samples, which a small batch would rarely reveal
             self.stop(MIXES)
-        if facts.dropout and named.get(facts.dropout):
+        if info.dropout and named.get(info.dropout):
             self.seen.draws |= named.get("train", True)
-            if facts.dropout in options:
-                options[facts.dropout] = 0.0
+            if info.dropout in options:
+                options[info.dropout] = 0.0
             else:
-                args[facts.arguments.index(facts.dropout)] = 0.0
+                args[info.arguments.index(info.dropout)] = 0.0
         result = operator(*args, **options)
-        if facts.draws and not facts.dropout and named.get("train", named.get("training")) is not False:
+        if info.draws and not info.dropout and named.get("train", named.get("training")) is not False:
             decides = name in UNIFORM or (isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2)
-            self.seen.draws, self.seen.decides = True, self.seen.decides or decides
+            self.seen.draws = True
+            self.seen.decides = self.seen.decides or decides
             replace_draw(name, named, result, self._chance if decides else 0.5)
-        elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._of_rows:  # a random permutation
+        elif (
+            name == "sort" and self.seen.draws and _memory(args[0]) not in self._sample_dependent
+        ):  # a random permutation
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
         elif internals.backward_pass_id() < 0:
             self._note_division(name, args, named, result)
         return result
 
     def _note_division(self, name: str, args: list[Any], named: dict[str, Any], result: Any) -> None:
+        """Record denominators and compared integers, from which the check infers how a mean weights its samples."""
         seen = self.seen
         if name in ("nll_loss_forward", "nll_loss2d_forward"):
             seen.compared.add(named["ignore_index"])
@@ -187,19 +249,18 @@ class Observer(internals.TorchDispatchMode):
         elif name in COMPARING and type(args[1]) is int:
             seen.compared.add(args[1])
         elif name in ("div", "reciprocal"):
-            divisor = args[name == "div"]
+            divisor = args[1] if name == "div" else args[0]
             if isinstance(divisor, int | float) or (isinstance(divisor, Tensor) and not divisor.dim()):
                 seen.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
         elif (name == "mean" or named.get("reduction") == MEAN) and isinstance(result, Tensor) and not result.dim():
             seen.denominators.append(float(args[0].numel()))
 
 
-class _Functions(TorchFunctionMode):
-    """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
+class _FunctionTracer(TorchFunctionMode):
+    """Intercepts what operators don't show: conversions, hooks and assignments. It also replaces BatchNorm with a per-sample norm."""
 
-    _READING = frozenset(
-        {"tolist", "numpy", "__array__", "__repr__"}
-    )  # by name, because state/read_hooks.py replaces them
+    # These are matched by name, because state/read_hooks.py replaces the methods.
+    _READING = frozenset({"tolist", "numpy", "__array__", "__repr__"})
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
@@ -207,12 +268,13 @@ class _Functions(TorchFunctionMode):
         self._observer = observer
 
     def _run_hook(self, hook: Callable[[Tensor], object], gradient: Tensor) -> None:
-        """A hook that replaces a gradient may clip it, which the small gradients of a trial would not show."""
+        """Run a tensor hook, and abort if it replaces the gradient. It may clip, which the check's small gradients would not reveal."""
         if hook(gradient) is not None:
             self._observer.stop(HOOKS)
 
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
-        options, observer = options or {}, self._observer
+        options = options or {}
+        observer = self._observer
         if getattr(function, "__name__", "") in self._READING:
             observer.before_read(args[0])
         elif function in self._HOOKING:
@@ -224,11 +286,14 @@ class _Functions(TorchFunctionMode):
         if function is not F.batch_norm or not options.get("training"):
             return function(*args, **options)
         observer.before_write(args[1:3])
-        # A checkpoint repeats the layer in the backward pass, where each machine would update the statistics with its own shard.
+        # Activation checkpointing reruns the layer in the backward pass, where each peer would update the statistics from its own shard.
         if internals.backward_pass_id() >= 0:
             observer.stop(KEEPS)
         observer.seen.normalizes = True
-        x, weight, bias, ones = args[0], options.get("weight"), options.get("bias"), [1] * (args[0].dim() - 2)
+        x = args[0]
+        weight = options.get("weight")
+        bias = options.get("bias")
+        ones = [1] * (args[0].dim() - 2)
         norm = torch.linalg.vector_norm(x, dim=[*range(1, x.dim())], keepdim=True).float()
         scale = (norm.square() * (len(x) / x.numel()) + 1).rsqrt()
         x = x * (scale if weight is None else scale * weight.view(-1, *ones)).to(x.dtype)

@@ -1,4 +1,4 @@
-"""Runs a call once for a trial, and leaves no trace in the script."""
+"""Runs forward and backward passes for a shardability check, without side effects on the script."""
 
 from __future__ import annotations
 
@@ -30,13 +30,21 @@ from grapevine.script.shared_calls.trials.rounding import NUM_SUMS, folded
 from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system import torch_internals as internals
 
-#: Returns the gradient of each result of a run, after its forward pass.
+#: Returns the `grad_outputs` for the backward pass of a run, given its outputs and its operator trace.
 Seeds: TypeAlias = Callable[[list[Tensor], Seen], Sequence[Tensor | None]]
 
 
 class How(NamedTuple):
-    """rows, cuts: which rows of the arguments to compute; None: all. seeds: None leaves out the backward pass. chance, jitters: as in
-    `Observer`. repeats: whether an equal call precedes it."""
+    """The options of one run in the sandbox.
+
+    Attributes:
+        cuts: The batch dimension of each argument that has one, by leaf index.
+        rows: The samples to compute, or None for all.
+        seeds: Returns the `grad_outputs`. None skips the backward pass.
+        chance: The value that replaces random numbers that the model may branch on.
+        jitters: Whether to inject rounding errors.
+        repeats: Whether to run the forward pass twice, and use the second result.
+    """
 
     cuts: Mapping[int, int] = {}
     rows: Rows | None = None
@@ -47,7 +55,17 @@ class How(NamedTuple):
 
 
 class Run(NamedTuple):
-    """gradients: folded, of the trained parameters and the differentiable arguments. The other fields are as in `Recipe`."""
+    """The outcome of one run in the sandbox.
+
+    Attributes:
+        results: The detached output tensors.
+        form: The structure of the output.
+        seen: The operator trace.
+        gradients: A short summary of the gradient of each trainable parameter and differentiable argument.
+        fills: Whether the module writes its outputs into the dict that is its first argument, and returns that dict.
+        depends: The outputs from which each output was computed, by index.
+        twins: Maps each output that repeats an earlier one to the index of that one.
+    """
 
     results: list[Tensor]
     form: Form
@@ -59,16 +77,27 @@ class Run(NamedTuple):
 
 
 def _needs_graph(_: object) -> NoReturn:
-    raise RuntimeError("the trial has not saved the tensors for a backward pass")
+    raise RuntimeError("the shardability check has no saved tensors for a backward pass")
 
 
 class Sandbox:
-    """compute: calls the module with (args, kwargs). counters: the numbers outside the module that its calls have changed."""
+    """Runs a module on copies of its arguments, and undoes its side effects.
+
+    Args:
+        module: The module to check.
+        arguments: Its flattened arguments.
+        compute: Calls the module with `(args, kwargs)`.
+
+    Attributes:
+        counters: The names of the global and closure variables that the runs changed, such as a call counter.
+    """
 
     def __init__(self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any]) -> None:
-        self.layers, self.parameters = list(module.modules()), list(module.parameters())
+        self.layers = list(module.modules())
+        self.parameters = list(module.parameters())
         self.counters: set[str] = set()
-        self._arguments, self._compute = arguments, compute
+        self._arguments = arguments
+        self._compute = compute
         self._precision = Precision(self.parameters[0].device)
         self._trained = [each for each in self.parameters if each.requires_grad and self._precision.records]
         self._statistics = statistics_of(self.layers)
@@ -76,7 +105,7 @@ class Sandbox:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Allow runs inside a `with` block. Compiled code runs as Python there."""
+        """Allow runs inside a `with` block, with a fixed seed, copies of the running statistics, and `torch.compile` disabled."""
         device = self.parameters[0].device
         with ExitStack() as stack:
             # In inference mode, the observer would see functions such as dropout instead of their operators.
@@ -86,57 +115,74 @@ class Sandbox:
             if internals.loaded_compiler() is not None:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             copies = {id(each): each.clone() for each in self._statistics}
-            for buffers in map(internals.own_buffers, self.layers if copies else ()):
-                if replaced := {name: each for name, each in buffers.items() if id(each) in copies}:
-                    stack.callback(buffers.update, replaced)
-                    buffers.update({name: copies[id(each)] for name, each in replaced.items()})
+            if copies:
+                for buffers in map(internals.own_buffers, self.layers):
+                    if replaced := {name: each for name, each in buffers.items() if id(each) in copies}:
+                        stack.callback(buffers.update, replaced)
+                        buffers.update({name: copies[id(each)] for name, each in replaced.items()})
             self._copies = [*copies.values()]
             self._watch = Watch(self.layers, self._copies)
             yield
 
-    def run(self, leaves: Sequence[Any], how: How) -> Run:
-        """Compute the call. Raises Contradicted, and the errors of the module."""
-        if how.seeds is not None or self._needs_graph or not self._precision.records:
-            return self._run(leaves, how)
+    def run(self, leaves: Sequence[Any], options: How) -> Run:
+        """Run the module on these flattened arguments. Its own errors propagate.
+
+        Raises:
+            Contradicted: If it has side effects or unsupported outputs.
+        """
+        if options.seeds is not None or self._needs_graph or not self._precision.records:
+            return self._run(leaves, options)
         try:
-            # This needs the memory of `no_grad`, but the module takes the branches of its training.
+            # Dropping the saved tensors uses as little memory as `no_grad`, but the module still takes its training branches.
             with saved_tensors_hooks(lambda _: None, _needs_graph):
-                return self._run(leaves, how)
+                return self._run(leaves, options)
         except RuntimeError as error:
             if "saved" not in str(error):
                 raise
-        self._needs_graph = True  # the module differentiates inside its call
-        return self._run(leaves, how)
+        self._needs_graph = True  # the module computes gradients inside its forward pass
+        return self._run(leaves, options)
 
-    def _run(self, leaves: Sequence[Any], how: How) -> Run:
+    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+        """Run the forward pass and the optional backward pass, look for side effects, and restore the script's state."""
         records = self._precision.records
         leaves = [each.detach().requires_grad_() if records and _has_gradient(each) else each for each in leaves]
         inputs = [each for each in leaves if records and _has_gradient(each)]
-        leaves = leaves if how.rows is None else cut_rows(leaves, how.cuts, how.rows)
+        leaves = leaves if options.rows is None else cut_rows(leaves, options.cuts, options.rows)
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
-        given, first, gradients = take_apart(arguments), internals.next_node_number(), dict[Tensor, Tensor]()
+        given = take_apart(arguments)
+        first = internals.next_node_number()
+        gradients: dict[Tensor, Tensor] = {}
         others = take_apart((arguments[0][1:], arguments[1]))
-        observer = Observer(self._copies, [each for each in tensors_of(given) if each.dim()], how.chance, how.jitters)
+        observer = Observer(
+            self._copies, [each for each in tensors_of(given) if each.dim()], options.chance, options.jitters
+        )
         try:
             with captured([*self._trained, *inputs], gradients):
                 with self._precision.restored(), observer.observing():
-                    if how.repeats:
+                    if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
-                tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
-                results, depends, form = tensors_of(tree), {}, Form.of(tree, given)
+                tree = take_apart(result, objects=True)
+                fills = is_filled(arguments, result)
+                results = tensors_of(tree)
+                depends = {}
+                form = Form.of(tree, given)
                 if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
                     raise Opaque
-                if has_changed(others, (arguments[0][1:], arguments[1])) if fills else has_changed(given, arguments):
+                if fills:  # the first argument is the output, so it may change
+                    changed_arguments = has_changed(others, (arguments[0][1:], arguments[1]))
+                else:
+                    changed_arguments = has_changed(given, arguments)
+                if changed_arguments:
                     raise Contradicted(KEEPS)
-                if how.rows is None and not how.jitters:
+                if options.rows is None and not options.jitters:
                     if uses_foreign(results, [*self._trained, *tensors_of(given)], first, observer.has_made):
                         raise Contradicted(KEEPS)
-                    depends = dependencies(results) if how.seeds is not None else {}
+                    depends = dependencies(results) if options.seeds is not None else {}
                 if self._watch.has_changed():
                     raise Contradicted(KEEPS)
-                if how.seeds is not None and records:
-                    seeds = how.seeds(results, observer.seen)
+                if options.seeds is not None and records:
+                    seeds = options.seeds(results, observer.seen)
                     with observer.observing():
                         backward(results, seeds)
                     if self._watch.has_changed():
@@ -149,12 +195,14 @@ class Sandbox:
         finally:
             self.counters |= self._watch.counters()
             self._watch.restore()
-        is_odd = any(how.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values())
-        if observer.obstacle or is_odd:
+        has_unsupported_gradients = any(
+            options.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values()
+        )
+        if observer.obstacle or has_unsupported_gradients:
             raise Contradicted(observer.obstacle or KEEPS)
-        none = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
-        owners = () if how.seeds is None else (*self._trained, *inputs)
-        sums = fetch([folded(gradients[each]) if each in gradients else none for each in owners])
+        zeros = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
+        owners = () if options.seeds is None else (*self._trained, *inputs)
+        sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in owners])
         values = [each.detach().as_subclass(Tensor) for each in results]
         return Run(values, form, observer.seen, sums, fills, depends, twins_of(results))
 

@@ -1,6 +1,7 @@
-"""The trial: finds out by experiment whether a kind of call can be divided, and how the results of the shards give the whole ones.
+"""The shardability check: tests whether a forward pass can be sharded, and finds out how to merge the outputs of the shards.
 
-It tries each way to cut the arguments (comparison.py), and leaves no trace (sandbox.py)."""
+It tries each candidate batch dimension (comparison.py), without side effects on the script (sandbox.py).
+"""
 
 from __future__ import annotations
 
@@ -31,35 +32,54 @@ from grapevine.system.torch_internals import SCRIPT_MODULE
 
 
 class Trial:
-    """The trial of one call. compute: calls the module with (args, kwargs). min_batch_norm: the rows of a shard with BatchNorm."""
+    """The shardability check of one forward pass.
+
+    Args:
+        module: The module to check.
+        arguments: Its flattened arguments.
+        compute: Calls the module with `(args, kwargs)`.
+        min_batch_norm: The minimum number of samples per shard if the module uses BatchNorm.
+    """
 
     def __init__(
         self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any], min_batch_norm: int = 1
     ) -> None:
-        self._arguments, self._min_batch_norm = arguments, min_batch_norm
+        self._arguments = arguments
+        self._min_batch_norm = min_batch_norm
         self._sandbox = Sandbox(module, arguments, compute)
 
     def run(self, before: Recipe | None = None, first_rows: Sequence[int] = ()) -> Recipe:
-        """Return what this trial and the one before show. first_rows: rows that must be among the few."""
-        sandbox, found = self._sandbox, list[Recipe]()
+        """Run the check.
+
+        Args:
+            before: The outcome of the previous check, which this one refines.
+            first_rows: Samples that the gradient comparison must include.
+
+        Returns:
+            How to shard the forward pass. If it is not shardable, `obstacle` gives the reason.
+        """
+        sandbox = self._sandbox
+        found: list[Recipe] = []
         if has_hooks(sandbox.layers, sandbox.parameters):
             return Recipe(HOOKS)
         if any(isinstance(layer, SCRIPT_MODULE) for layer in sandbox.layers):
             return Recipe(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
             for cuts, size in self._candidates(before):
-                ways = before.counts if before is not None and before.cuts == cuts else {}
-                recipe = self._try(Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), ways)
+                rules = before.counts if before is not None and before.cuts == cuts else {}
+                recipe = self._check_candidate(
+                    Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), rules
+                )
                 if recipe.obstacle in ("", ONE_ROW, *IMPURE):
                     return recipe._replace(counters=frozenset(sandbox.counters))
                 found.append(recipe)
         return found[0] if found else Recipe(ARGUMENTS)
 
-    def _run(self, leaves: Sequence[Any], how: How) -> Run:
-        return self._sandbox.run(leaves, how)
+    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+        return self._sandbox.run(leaves, options)
 
     def _candidates(self, before: Recipe | None) -> Iterator[tuple[dict[int, int], int]]:
-        """Yield the ways to cut the arguments, each with its number of rows."""
+        """Yield each candidate as (batch dimension by leaf index, batch size). The choice of the previous check comes first."""
         tensors = {
             place: leaf for place, leaf in enumerate(self._arguments.leaves) if isinstance(leaf, Tensor) and leaf.dim()
         }
@@ -69,25 +89,27 @@ class Trial:
         for dim, size in enumerate(next(iter(tensors.values())).shape[:2]):
             if size > 0 and (size == 1 or size not in self._arguments.lengths):
                 fitting = {place: leaf.shape[:2] for place, leaf in tensors.items() if size in leaf.shape[:2]}
-                # An argument with this size in two dimensions can be a mask for all rows.
+                # An argument with this size in two dimensions can be a mask that all samples share.
                 dims = (dim if shape[dim : dim + 1] == (size,) else shape.index(size) for shape in fitting.values())
                 found.append((dict(zip(fitting, dims, strict=True)), size))
         # A batch of one can be the second dimension of a sequence.
         yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
 
-    def _try(self, comparison: Comparison, ways: counts.Counts) -> Recipe:
-        recipe, is_cpu = Recipe(ARGUMENTS), self._sandbox.parameters[0].is_cpu
+    def _check_candidate(self, comparison: Comparison, rules: counts.Counts) -> Recipe:
+        """Check one candidate. `rules` holds the rules for weighting samples in a mean that earlier checks did not rule out."""
+        recipe = Recipe(ARGUMENTS)
+        is_cpu = self._sandbox.parameters[0].is_cpu
         try:
             run = comparison.begin()
-            on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu > is_cpu)
-            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=ways)
+            on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu and not is_cpu)
+            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=rules)
             recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
             if self._sandbox.counters and not comparison.repeats_results():
                 return recipe.refused(KEEPS)
             if comparison.size < 2:
                 return recipe.refused(ONE_ROW)
             if recipe.normalizes and comparison.size < 2 * self._min_batch_norm:
-                return recipe  # a batch that is large enough gets its own trial
+                return recipe  # too small to shard; a larger batch triggers another check
             return comparison.complete(recipe)
         except Contradicted as error:
             return recipe.refused(error.args[0])
