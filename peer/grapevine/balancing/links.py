@@ -15,8 +15,8 @@ MIN_ROUND_TRIP: Final = 0.003
 #: A step needs about so many round trips: one to the leader, and two for the all-reduce.
 ROUND_TRIPS: Final = 3
 LATENCY: Final = (
-    "the latency of the network is the bottleneck ({round_trip:.0f} ms for each round trip); "
-    "exchange less often, with larger batches, accumulation or --local-steps"
+    "network latency is the bottleneck ({round_trip:.0f} ms per round trip); "
+    "communicate less often, with larger batches, gradient accumulation or --local-steps"
 )
 
 

@@ -31,8 +31,8 @@ SHORT_SECONDS: Final = 0.1
 LARGE_BYTES: Final = 1 << 20
 FOR_LARGE: Final = "--compress, a faster link or larger batches"
 FOR_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
-FLAT: Final = "a sample takes {:.1f} times as long in a shard as in a whole batch; larger batches may help"
-WAITS: Final = "this machine waits for the others and for the exchange in {:.0%} of each step"
+FLAT: Final = "a sample takes {:.1f} times as long in a shard as in a full batch; larger batches may help"
+WAITS: Final = "this peer spends {:.0%} of each step waiting for other peers and for communication"
 
 
 class _Step(NamedTuple):
@@ -175,12 +175,12 @@ class Pace:
         """Yield sentences about the steps, and why the machines are not faster."""
         seconds = self._last_at - self._first_at
         steps = steps_sentence(self.num_steps, seconds, self.num_machines, self._own, self._all)
-        copied = "; further steps came as a copy of another machine's model" if self.has_copied else ""
+        copied = "; it skipped other steps by copying another peer's model" if self.has_copied else ""
         yield steps + copied
         if self.num_missing:
             missing = self.num_missing / (self.num_missing + self._all)
             yield (
-                f"{self.num_missing:.0f} samples ({missing:.1%}) were left out, because a machine was late; so the result differs from "
+                f"{self.num_missing:.0f} samples ({missing:.1%}) were dropped because a peer was late, so the result differs from "
                 "that of one machine"
             )
         yield from self._sentences(self.whole_gain)
@@ -210,14 +210,14 @@ class Pace:
         if any(self._share.link_seconds):
             return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self.cure)
         if self.is_undivided:
-            return "whole", "the batches can't be divided, so each machine computes whole ones"
+            return "whole", "the batches can't be sharded, so every peer computes full batches"
         if self.num_gone:
-            return "late", f"{self.num_gone} of them left"
+            return "late", f"{self.num_gone} of the peers left"
         possible = self.num_machines - self._share.lacking
         if self._share.lacking >= SLOWER and self.gain >= GOOD * possible:
             return (
                 "slower",
-                f"some machines are slower: all together have only {possible:.1f} times the speed of the fastest one",
+                f"some peers are slower: the combined throughput is only {possible:.1f} times that of the fastest peer",
             )
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
         num_idle = self.num_machines - self.num_making_steps
@@ -227,10 +227,10 @@ class Pace:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return (
                 "gradients",
-                f"the exchange of {size} takes {waiting:.2f} s of each step; use {self.cure}",
+                f"exchanging {size} takes {waiting:.2f} s of each step; use {self.cure}",
             )
         if num_idle and computing > SHORT_SECONDS:
-            return "late", f"only {self.num_making_steps} of them computed the last step"
+            return "late", f"only {self.num_making_steps} of the peers computed the last step"
         if computing <= SHORT_SECONDS and (num_idle or waiting > WAITING * (computing + waiting)):
             return "short", f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
         return self._larger_loss(computing, waiting)
@@ -260,4 +260,4 @@ def cure_for(ratio: float) -> str:
 
 def too_slow(link_seconds: float, cure: str) -> str:
     """Return the reason why a machine rests whose link needs so long for a gradient."""
-    return f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use {cure}"
+    return f"a link needs {link_seconds:.1f} s to transfer the gradients, which is longer than a step; use {cure}"

@@ -17,7 +17,7 @@ def is_poor(gain: float, num_machines: int) -> bool:
 
 def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
     """own, total: the samples of this machine and of all. `own` counts a sample twice if it was computed again."""
-    share = f"; this one computed {min(own / total, 1):.0%} of the samples" if num_machines > 1 and total else ""
+    share = f"; this peer computed {min(own / total, 1):.0%} of the samples" if num_machines > 1 and total else ""
     return f"{num_steps} step{'s' * (num_steps != 1)} in {seconds:.1f} s{share}"
 
 
@@ -29,7 +29,7 @@ def total_sentence(what: str, seconds: float, saved: float) -> str:
 
 def gain_sentences(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
     """reason: why the gain is poor, or empty. counts_samples: more machines give more samples, not shorter steps."""
-    unit = "times as many samples as" if counts_samples else "times as fast as"
-    yield f"{num_machines} machines: {gain:.1f} {unit} the fastest one alone"
+    figure = f"{gain:.1f} times the throughput of" if counts_samples else f"speedup {gain:.1f} over"
+    yield f"{num_machines} peers: {figure} the fastest peer alone"
     if reason:
-        yield f"it is not more because {reason}"
+        yield f"the speedup is limited because {reason}"

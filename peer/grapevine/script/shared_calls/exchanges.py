@@ -61,34 +61,34 @@ MARK_SECONDS: Final = 1.0
 #: The name of a compressed sum ends with this text and the ratio.
 RATIO: Final = " ratio "
 
-UNLIKE_GPUS: Final = "Unlike GPUs draw different random numbers from one seed; in that case draw them on the CPU"
-OWN_CLOCK: Final = "If the script decides by elapsed time, read the time with grapevine.clock()"
+UNLIKE_GPUS: Final = (
+    "Different GPU models draw different random numbers from one seed; in that case draw them on the CPU"
+)
+OWN_CLOCK: Final = "If the script depends on elapsed time, read the time with grapevine.clock()"
 OWN_CHECKPOINT: Final = (
-    "If the script has resumed from its own checkpoint, give this peer the files with which the run began, "
+    "If the script resumed from its own checkpoint, give this peer the files with which the run began, "
     "or restart all peers from the same checkpoint"
 )
 DIFFERENT: Final = {
-    "settings": "other options of its optimizer, such as the learning rate",
+    "settings": "different optimizer options, such as the learning rate",
     "weights": (
-        "different weights; it may have been cut off, or have other labels or options, a faulty device, or a checkpoint of its own"
+        "different weights; it may have been disconnected, or have different labels or options, a faulty device, or a checkpoint of its own"
     ),
-    "start": f"different weights at the start; it may have another seed, or a checkpoint that the others lack. {UNLIKE_GPUS}",
-    "inputs": "different data in a call of the model; use the same script, options and data on all machines, or --split loader",
-    "results": "different inputs in a call of the model, from its data or from the results of an earlier call",
-    "labels": "a different loss or other labels; use the same script, options and data on all machines",
+    "start": f"different weights at the start; it may have a different seed, or a checkpoint that the other peers lack. {UNLIKE_GPUS}",
+    "inputs": "different data in a forward pass; use the same script, options and data on all peers, or --split loader",
+    "results": "different inputs in a forward pass, from its data or from the outputs of an earlier forward pass",
+    "labels": "a different loss or different labels; use the same script, options and data on all peers",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
 OTHER_TRAINING: Final = (
-    "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
+    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
 OTHER_BEGINNING: Final = {
-    "settings": "has other options of its optimizer, such as the learning rate",
-    "weights": "begins with other weights, perhaps from a checkpoint of its own",
-    "inputs": "has another model or another first batch",
+    "settings": "has different optimizer options, such as the learning rate",
+    "weights": "starts with different weights, perhaps from a checkpoint of its own",
+    "inputs": "has a different model or a different first batch",
 }
-NO_WEIGHTS: Final = (
-    "this machine was fast-forwarding, and no machine with the right weights is left; start the training again"
-)
+NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current weights is left; restart the training"
 
 
 class Needless(SystemExit):
@@ -263,7 +263,7 @@ class Exchanges:
         if view.stop == "needless":
             raise Needless(0)
         if view.stop == "forgotten":
-            self.leave("has come too late: the log of the others no longer reaches back to where its script is")
+            self.leave("joined too late: the log of the other peers no longer contains the steps that it must replay")
         if self.drift.source is None and any(isinstance(each, Heal) for each in answers):
             self.drift.source = self.slot
         self.gain.see(view)
@@ -362,9 +362,7 @@ class Exchanges:
     def _resume(self, entry: Entry, mark: Fingerprint, name: str) -> None:
         cause = "inputs" if entry.name != name else mark.difference(entry.fingerprint or mark)
         if cause:
-            advice = (
-                "If the script has resumed from its own checkpoint, a new folder for --checkpoint continues from there"
-            )
+            advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
             raise ClusterError(f"{OTHER_TRAINING.format(OTHER_BEGINNING[cause])}. {advice}", ExitCode.REFUSED)
         self.fall_behind()
         self.ask("", START)
@@ -472,7 +470,7 @@ class Exchanges:
             own, other = (name.partition(RATIO)[2] for name in (total.name, entry.name))
             if own != other and self.is_exact and entry.name.split()[:2] == total.name.split()[:2]:
                 self.leave(
-                    "has another value of --compress or --compress-ratio; use the same options on all machines",
+                    "has a different value of --compress or --compress-ratio; use the same options on all peers",
                     differs=True,
                 )
             return False
@@ -540,7 +538,7 @@ class Exchanges:
         if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
             if not is_first:
                 self.gain.set_problem(f"has {difference}", differs=True)
-                self._complain(f"has {difference}. It contributes nothing until it has copied the state of the others")
+                self._complain(f"has {difference}. It is excluded until it has copied the state of another peer")
             self.fall_behind()
             return entry.name == name
         advice = f". {OWN_CHECKPOINT}" if is_first else ""
@@ -566,7 +564,7 @@ class Exchanges:
     def leave(self, why: str, *, is_right: bool = True, differs: bool = False) -> None:
         """Leave the cluster, and tell all machines why. Raises ClusterError unless the script can go on alone with a right result."""
         goes_on = is_right and self.is_exact
-        sentence = f"machine {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
+        sentence = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
         self.gain.set_problem(f"{why}. It has left the cluster", differs=differs)
         last = self.status._replace(position=self.position, is_exact=False, totals=self.gain.report()[1])
         self.link.ask(last, Notice(sentence))
@@ -578,7 +576,7 @@ class Exchanges:
         print_notice(sentence)
 
     def _complain(self, what: str) -> None:
-        self.announce(f"machine {self.slot} {what}")
+        self.announce(f"peer {self.slot} {what}")
 
     def announce(self, sentence: str) -> None:
         """Print a line on all machines."""
@@ -588,4 +586,4 @@ class Exchanges:
     def _lose(self) -> None:
         if not self.is_exact:
             raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
-        print_notice("the connection to the Grapevine daemon has ended; the script continues without the cluster")
+        print_notice("the connection to the Grapevine daemon was lost; the script continues without the cluster")

@@ -24,23 +24,23 @@ WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
 MIN_PART: Final = 0.05
 
 CURES: Final = {
-    "loading": "every machine repeats that{loading}",
-    "optimizer": "every machine repeats its step; use larger batches, accumulation, or a fused optimizer",
-    "codec": "its cost for each step is fixed; use larger batches or accumulation, or no --compress on a fast link",
-    "short": "the exchanges cost too much for a call of {label} ({milliseconds:.0f} ms); use larger batches",
-    "flat": "a sample takes {slowdown:.1f} times as long in a shard of {label} as in a whole batch; use larger batches",
-    "results": "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or {split}",
+    "loading": "every peer repeats this work{loading}",
+    "optimizer": "every peer repeats the optimizer step; use larger batches, gradient accumulation, or a fused optimizer",
+    "codec": "it has a fixed cost per step; use larger batches or gradient accumulation, or remove --compress on a fast link",
+    "short": "a pass through {label} ({milliseconds:.0f} ms) is too short to outweigh the communication; use larger batches",
+    "flat": "a sample takes {slowdown:.1f} times as long in a shard of {label} as in a full batch; use larger batches",
+    "results": "the outputs of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or {split}",
     "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
     "latency": LATENCY,
-    "rows": "the batches of {label} are too small to divide; use larger ones",
-    "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
-    "waiting": "the others reach each exchange later; their summaries (with --local, add --log-dir) show what they do meanwhile",
-    "trials": "the first calls are tried and measured; a longer training gains more",
-    "slower": "some machines are much slower than the fastest one",
-    "whole": "{label} can't be divided: {obstacle}; {split}, which divides the batches as DDP does",
-    "late": "some machines were late, lost or out of the cluster for a part of the time",
-    "saving": "it saves its state for checkpoints or late machines; raise --checkpoint-every",
-    "again": "this machine computes rows again, for late machines or for further backward passes of one call",
+    "rows": "the batches of {label} are too small to shard; use larger ones",
+    "norm": "BatchNorm needs {min_rows} samples on each peer; use larger batches, or lower --min-batch-norm",
+    "waiting": "the other peers reach each exchange later; their summaries show where their time goes (with --local, add --log-dir)",
+    "trials": "Grapevine checks and times the first forward passes before it shards them; a longer run has a higher speedup",
+    "slower": "some peers are much slower than the fastest one",
+    "whole": "{label} can't be sharded: {obstacle}; {split}, which shards the batches as DDP does",
+    "late": "some peers were late, disconnected or excluded for part of the run",
+    "saving": "this peer saves the training state for checkpoints or for peers that join late; raise --checkpoint-every",
+    "again": "this peer recomputes samples, either for stragglers or because one forward pass has several backward passes",
 }
 _OF_PART: Final = {"script": "loading", "sharing": "short"}
 #: For an inner module, these limits only show that the module around it must be sharded instead.
@@ -82,7 +82,10 @@ class Advice(NamedTuple):
         if is_hidden and self._why_whole(outer) == "whole" and (part == "whole" or self.gain < WORTH_SUGGESTING):
             name, kind = "whole", outer
         share = parts[part] / self.sums["all"]
-        return name, f"{share:.0%} of the steps' time goes to {TIME_PARTS[part]}: {self._cure(name, kind)}"
+        return (
+            name,
+            f"{share:.0%} of the step time goes to {'the ' if part == 'optimizer' else ''}{TIME_PARTS[part]}: {self._cure(name, kind)}",
+        )
 
     def _checked_variant(self, kind: Kind) -> Kind:
         """Return a kind of the same model that has failed its check, unless this one is checked or another one has passed.
@@ -133,7 +136,7 @@ class Advice(NamedTuple):
         seconds, loader = self.sums["all"], self.sums["loader"]
         if self._has_short_steps or seconds < WORTH_SUGGESTING * (seconds - loader * (1 - 1 / self.num_machines)):
             return ""
-        return f", and waits for a DataLoader in {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
+        return f", and waits for a DataLoader {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
     def _why_whole(self, kind: Kind) -> str:
         unsharded = [each for each in self.kinds if each.label == kind.label and each.recipe and each.recipe.obstacle]
@@ -182,8 +185,8 @@ class Advice(NamedTuple):
             saved += sums[account] * (1 - 1 / self.num_machines)
         gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)
         if not self.is_remote or kind.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
-            return "use larger batches or accumulation"
-        return f"with --compress, which changes the result a little, expect a gain of up to {gain:.1f}"
+            return "use larger batches or gradient accumulation"
+        return f"with --compress, which changes the result slightly, expect a speedup of up to {gain:.1f}"
 
 
 def min_rows(kind: Kind, min_batch_norm: int) -> int:

@@ -331,7 +331,7 @@ class Gain:
         whole = parts_of(sums)["whole"]
         own = (whole + sums["own work"]) / (whole + sums["alone"])
         steps = steps_sentence(num_steps, sums["all"], 1, 0, 0)
-        return f"{steps}; this one computed {own:.0%} of the model's work, most of which was replicated"
+        return f"{steps}; this peer computed {own:.0%} of the model's work, most of which was replicated"
 
 
 def _increase(before: Sums, after: Sums) -> Sums:

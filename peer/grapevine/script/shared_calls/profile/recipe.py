@@ -9,16 +9,16 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from grapevine.script.shared_calls.profile.counts import Counts
 from grapevine.script.shared_calls.tensors.trees import Form
 
-KEEPS: Final = "it changes or keeps something besides its results"
+KEEPS: Final = "its forward pass has side effects"
 HOOKS: Final = "it has hooks"
-ARGUMENTS: Final = "its arguments have no common dimension of samples"
-RESULTS: Final = "its results are no plain tensors"
+ARGUMENTS: Final = "its arguments have no common batch dimension"
+RESULTS: Final = "its outputs are not plain tensors"
 MIXES: Final = "its samples depend on each other"
 ONE_ROW: Final = "its batches have one sample"
-UNCLEAR: Final = "its results are the same for all samples"
-SCRIPTED: Final = "it contains TorchScript, whose state a trial can't see"
-MEANS: Final = "the weights of its samples in a mean are unknown"
-SHAPES: Final = "the dimensions of its results depend on the number of samples"
+UNCLEAR: Final = "its outputs are the same for all samples"
+SCRIPTED: Final = "it contains TorchScript, whose state the shardability check can't inspect"
+MEANS: Final = "it computes a mean with unknown sample weights"
+SHAPES: Final = "the dimensions of its outputs depend on the batch size"
 UNCHECKED: Final = "its shardability check would exceed the time budget"
 #: With these obstacles, no machine may leave the call out.
 IMPURE: Final = (KEEPS, HOOKS, RESULTS)
@@ -33,7 +33,7 @@ class Contradicted(Exception):
 
 def raising(error: Exception) -> str:
     """Return the obstacle for an exception in a trial or a shard."""
-    return f"a part of its batch raises {type(error).__name__} ({textwrap.shorten(str(error), 160)})"
+    return f"a shard of its batch raises {type(error).__name__} ({textwrap.shorten(str(error), 160)})"
 
 
 class Recipe(NamedTuple):

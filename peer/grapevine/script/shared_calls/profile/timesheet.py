@@ -104,4 +104,4 @@ def describe(parts: Mapping[str, float]) -> str:
         before, total = total, total + parts[part]
         if tenths := round(10 * total) - round(10 * before):
             texts.append(f"{TIME_PARTS[part]} {tenths / 10:.1f} s")
-    return f"where the {round(10 * total) / 10:.1f} s went: {', '.join(texts)}"
+    return f"time breakdown of {round(10 * total) / 10:.1f} s: {', '.join(texts)}"

@@ -32,14 +32,14 @@ from grapevine.system.torch_internals import version_of
 
 #: The script may use a call after the state is loaded, if at most so many training calls lie in between.
 NEAR_CALLS: Final = 16
-UNFIT: Final = "the state of the other machine does not fit this script"
+UNFIT: Final = "the training state received from another peer does not match this script"
 PREMATURE: Final = (
-    "the training has not continued: the script has ended after {} steps, but its checkpoint has {}. The checkpoint stays; let the "
-    "script make more steps, or turn its early stopping off, and add --resume-changed"
+    "training did not resume: the script ended after {} steps, but its checkpoint has {}. The checkpoint is unchanged; let the "
+    "script run more steps or disable its early stopping, and add --resume-changed"
 )
 WITHOUT_WEIGHTS: Final = (
-    "this machine has ended before it got the weights of the others, or has loaded a file that it has not written; take the results from "
-    "a machine that did not fast-forward"
+    "this peer ended before it received the current weights, or it loaded a file that it did not write; take the results from "
+    "a peer that did not fast-forward"
 )
 
 T = TypeVar("T")
@@ -245,7 +245,7 @@ class FastForward:
             path = make_file(packed.numel())
             path.write_bytes(packed.numpy().data)
         except (StateError, BadSnapshot, OSError) as error:
-            print_notice(f"can't save the state of the training: {getattr(error, 'strerror', error)}")
+            print_notice(f"can't save the training state: {getattr(error, 'strerror', error)}")
             return Offer(position, 0, is_final, steps=steps), ""
         offer = Offer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources))
         return offer, str(path)
@@ -279,10 +279,8 @@ class FastForward:
         if exchanges.drift.is_copying:
             exchanges.drift.is_copying = False
             return
-        source = "its checkpoint" if exchanges.link.view.can_resume else "the others"
-        print_notice(
-            f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of {source} now"
-        )
+        source = "its checkpoint" if exchanges.link.view.can_resume else "another peer"
+        print_notice(f"this peer fast-forwarded to step {exchanges.gain.steps} and loaded the weights from {source}")
 
 
 def _read(path: Path) -> dict[str, Any] | None:

@@ -39,7 +39,7 @@ class ProgressBar:
             self._line = StatusLine()
         if self._line is None:
             self._due_at = now + NOTICE_SECONDS
-            print_notice(f"this machine is fast-forwarding: step {done} of {total}, {self._time_left()}")
+            print_notice(f"this peer is fast-forwarding: step {done} of {total}, {self._time_left()}")
         else:
             bar = ("#" * (BAR_WIDTH * done // total)).ljust(BAR_WIDTH, "-")
             self._line.show(f"grapevine: fast-forwarding [{bar}] {done}/{total} steps, {self._time_left()}")

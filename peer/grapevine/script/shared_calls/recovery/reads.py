@@ -35,12 +35,14 @@ from grapevine.system.own_process import print_warning
 SHORT: Final = 400
 #: A checksum begins with this character.
 CHECKSUM: Final = "#"
-UNKNOWN: Final = "{} reads a value that is not in the log, and that may come from the zeros which replace large results in a fast-forward"
-TO_RESUME: Final = (
-    "The checkpoint stays. If this value decides nothing, such as an early stop, add --resume-changed; otherwise begin again in another "
-    "folder, and reduce large results with torch before you read them"
+UNKNOWN: Final = (
+    "{} reads a value that is not in the log; it may be wrong, because a fast-forward replaces large outputs with zeros"
 )
-TO_JOIN: Final = "Reduce large results with torch before you read them, or start all machines together with --min-peers"
+TO_RESUME: Final = (
+    "The checkpoint is unchanged. If no decision (such as early stopping) depends on this value, add --resume-changed; otherwise "
+    "start again with another checkpoint folder, and reduce large outputs with torch before you read them"
+)
+TO_JOIN: Final = "Reduce large outputs with torch before you read them, or start all peers together with --min-peers"
 _ENCODER: Final = json.JSONEncoder(default=lambda number: {"real": number.real, "imag": number.imag})
 _DECODER: Final = json.JSONDecoder(object_hook=lambda parts: complex(**parts))
 

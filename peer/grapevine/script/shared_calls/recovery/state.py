@@ -84,7 +84,7 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
     for key, group in groups.items():
         if key.startswith("optimizer") and key not in state["groups"]:
             raise StateError(
-                "the other machine trains other parameters; run the same script with the same options on all machines"
+                "the other peer trains different parameters; run the same script with the same options on all peers"
             )
         for name, tensor in group.items():
             if isinstance(value := state["groups"].get(key, {}).get(name), list):
