@@ -1,1 +1,1 @@
-"""Load balancing for all engines: the sizes of shards, slow links, silent machines, and the gain over one machine."""
+"""Load balancing for all engines: shard sizes for heterogeneous machines, slow links, failure timeouts and speedup reports."""

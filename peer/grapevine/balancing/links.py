@@ -1,18 +1,18 @@
-"""When a link is worth a probe, when its latency dominates, and when gradients travel over a slow one with 8 bits for each value."""
+"""Thresholds for network links: when to probe the bandwidth, when to quantize gradients to int8, and when latency dominates."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: A link is probed from this size of a vector on. Shared calls count its bytes, and shared batches its elements.
+#: A link is probed for vectors of at least this size: in bytes for the default engine, and in elements for loader sharding.
 MIN_PROBED: Final = 1 << 21
-#: Vectors with fewer elements are always sent as they are. Their time consists of delays, which have nothing to do with their size.
+#: Vectors with fewer elements are never quantized, because their transfer time is dominated by latency.
 MIN_ROUNDED: Final = 1 << 18
-#: Larger ones are rounded if they would otherwise travel for more than this fraction of a step.
+#: Larger vectors are quantized if sending them would otherwise take more than this fraction of a step.
 SENDING: Final = 0.1
 #: Shorter round trips are no larger than the other fixed costs of an exchange.
 MIN_ROUND_TRIP: Final = 0.003
-#: A step needs about so many round trips: one to the leader, and two for the all-reduce.
+#: A step needs about this many round trips: one to the leader, and two for the all-reduce.
 ROUND_TRIPS: Final = 3
 LATENCY: Final = (
     "network latency is the bottleneck ({round_trip:.0f} ms per round trip); "
@@ -21,7 +21,7 @@ LATENCY: Final = (
 
 
 def is_bottleneck(sending_seconds: float, step_seconds: float) -> bool:
-    """Return whether a slow link needs so long for a vector of float32 that 8 bits are worth their rounding error."""
+    """Return whether sending a float32 vector takes so long that int8 quantization is worth its rounding error."""
     return sending_seconds > SENDING * step_seconds
 
 

@@ -1,4 +1,4 @@
-"""Measures the steps of a training loop, and describes them at the end of the training."""
+"""Measures the speedup of a training loop with loader sharding or gossip, finds its bottleneck, and formats the summary."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from grapevine.balancing.links import LATENCY, ROUND_TRIPS, is_latency_bound
 from grapevine.balancing.shards import Share
 from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
 
-#: The speed is that of so many steps at most. Medians ignore those with an evaluation.
+#: The speedup is the median over at most this many steps. The median ignores the occasional step with an evaluation.
 MAX_STEPS: Final = 1000
-#: No sentence names a speed that comes from fewer steps.
+#: No speedup is reported from fewer steps.
 MIN_STEPS: Final = 3
-#: The reason is slow machines if `Share.lacking` is at least this, and the gain is close to the sum of all speeds.
+#: Slow peers are the bottleneck if `Share.lacking` is at least this, and the speedup is close to the peers' combined speed.
 SLOWER: Final = 0.5
-#: The reason is the exchange of gradients if it takes more than this fraction of a step.
+#: Communication is the bottleneck if it takes more than this fraction of a step.
 WAITING: Final = 0.2
-#: A smaller slowdown of the shards, or a smaller fraction of waiting, explains nothing.
+#: A smaller slowdown of the shards, or a smaller fraction of waiting, is not reported as a bottleneck.
 MIN_SLOWDOWN: Final = 1.1
 MIN_WAITING: Final = 0.1
-#: Steps that take longer are not too short for several machines.
+#: Steps that take longer than this are never reported as too short.
 SHORT_SECONDS: Final = 0.1
-#: A larger gradient needs a fast link.
+#: Bandwidth can be the bottleneck only for gradients larger than this.
 LARGE_BYTES: Final = 1 << 20
 FOR_LARGE: Final = "--compress, a faster link or larger batches"
 FOR_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
@@ -36,8 +36,15 @@ WAITS: Final = "this peer spends {:.0%} of each step waiting for other peers and
 
 
 class _Step(NamedTuple):
-    """computing, waiting: seconds. whole: how long this machine would need for all samples at this rate. speed: as in `Share`.
-    growth: how many times as many samples it has as the first measured step; at least 1."""
+    """The timing of one step on this peer.
+
+    Attributes:
+        computing: The seconds spent computing.
+        waiting: The seconds spent waiting for other peers and for communication.
+        whole: The seconds that this peer would need for the full batch at the same throughput.
+        speed: This peer's throughput as a fraction of the fastest peer's.
+        growth: The step's number of samples relative to the first measured step, at least 1.
+    """
 
     computing: float
     waiting: float
@@ -47,14 +54,24 @@ class _Step(NamedTuple):
 
 
 class Pace:
-    """The speed of the steps of this machine.
+    """Estimates the speedup over a single machine from the step times of this peer.
 
-    num_steps: how many steps it has made with the cluster or alone. num_machines: the largest number of machines that were connected.
-    num_making_steps: how many of them make the steps now. num_gone: how many of them have left.
-    num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
-    whole_seconds: how long this machine has needed for whole steps of the first size.
-    has_copied: whether it has loaded the state of another machine.
-    round_trip: the seconds to the farthest machine and back; 0: unknown."""
+    Args:
+        is_whole: Whether every peer computes full batches instead of shards.
+        cure: The fix to suggest if communication is the bottleneck.
+        counts_samples: Whether additional peers add samples instead of shortening the steps.
+
+    Attributes:
+        num_steps: The number of steps that this peer made, with the cluster or alone.
+        num_gone: The number of peers that left.
+        num_machines: The largest number of peers that were connected at once.
+        num_making_steps: The number of peers that currently train.
+        num_missing: The number of samples that were dropped from their batches.
+        has_unequal_sites: Whether the sites of a federated run have different amounts of data.
+        has_copied: Whether this peer loaded the state of another peer.
+        round_trip: The round-trip time to the farthest peer in seconds, or 0 if it is unknown.
+        whole_seconds: This peer's measured compute times for full batches, scaled to the size of the first step.
+    """
 
     def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
         """cure: what the user can do if the exchanges take too long. counts_samples: more machines give more samples, not shorter steps."""
@@ -62,12 +79,12 @@ class Pace:
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
         self.num_missing, self.has_unequal_sites = 0.0, False
-        self.is_undivided = False  # whether it has turned out that the batches can't be divided
+        self.is_undivided = False  # whether the batches turned out to be unshardable
         self.is_whole, self.has_copied = is_whole, False
         self._own = self._all = 0.0  # samples
         self._first_size = 0.0
         self._share = Share()
-        self._whole = 0.0  # as in `_Step`, of the last step with samples
+        self._whole = 0.0  # the extrapolated full-batch time of the last step in which this peer had samples
         self._num_bytes = 0
         self.round_trip = 0.0
         self._steps_per_exchange = 1
@@ -79,9 +96,9 @@ class Pace:
         self._waited = self._batches_alone = self._batches_own = 0.0
 
     def use(self, share: Share) -> None:
-        """Record that the parts have changed."""
+        """Record a new shard assignment."""
         if share.num_machines != self.num_making_steps:
-            # The gain is that of the present team. Until its first step, the last one counts.
+            # The speedup refers to the current set of peers. The last step stands in until they complete their first one.
             self._steps = deque([self._steps[-1]] if self._steps and share.speed else [], MAX_STEPS)
             self._changed_at = time.monotonic()
         self.num_making_steps, self._share = share.num_machines, share
@@ -99,15 +116,22 @@ class Pace:
         is_replicated: bool = False,
         size: float = 0.0,
     ) -> None:
-        """Record that a gradient is complete. waiting: how many seconds this machine has waited for it. own, total: the samples of this
-        machine and of all. num_bytes: the size of the gradient. computing: seconds; None: all the other time since the last one.
-        is_replicated: all machines have computed the whole batch, because their loaders had requested it in advance.
-        size: the samples of this step on a single machine; 0: unknown. It grows if the script accumulates more batches."""
+        """Record a step whose gradient is complete.
+
+        Args:
+            waiting: The seconds that this peer waited for the gradient.
+            own: The number of samples that this peer computed.
+            total: The number of samples of all peers.
+            num_bytes: The size of the gradient.
+            computing: The compute time in seconds. By default, all time since the previous step except `waiting`.
+            is_replicated: Whether every peer computed the full batch, because its DataLoader had already prefetched it.
+            size: The samples of this step on a single machine, or 0 if unknown. It grows if the script accumulates more batches.
+        """
         self.num_steps += 1
         now = time.monotonic()
         computing, self._last_at = now - waiting - self._last_at if computing is None else computing, now
         if self.num_steps == 1:
-            self._first_at = self._last_at  # the script has loaded its data and its model before
+            self._first_at = self._last_at  # the first step includes loading the data and the model
             return
         self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
         part = self._share.part.size
@@ -120,7 +144,7 @@ class Pace:
             return
         if part and own:
             self._whole = computing * self.num_making_steps if self.is_whole else computing / part
-        # A late machine catches up with steps that are shorter than those of the cluster.
+        # Ignore the steps in which a straggler catches up, because they are shorter than those of the cluster.
         if self._whole and self._share.speed and (own or not part):
             self._steps.append(
                 _Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed, growth)
@@ -130,7 +154,7 @@ class Pace:
                 self._batches_own += growth * own / total
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
-        """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
+        """Spread an additional wait, for example for model averaging, over the last `num_steps` steps."""
         self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
         self._waited += waiting
         self._steps_per_exchange = max(num_steps, 1)
@@ -139,9 +163,10 @@ class Pace:
 
     @property
     def gain(self) -> float:
-        """How many times as fast as the fastest machine alone the cluster is.
+        """The median speedup of a step over the fastest peer alone.
 
-        A part can take almost as long as a whole batch, so the measured time for whole batches is the limit."""
+        A shard can take almost as long as a full batch, so the extrapolated full-batch time is capped by the measured one.
+        """
         if not self._steps:
             return 1.0
         computing, waiting, whole, speed, growth = (np.array(column) for column in zip(*self._steps, strict=True))
@@ -150,7 +175,7 @@ class Pace:
 
     @property
     def whole_gain(self) -> float:
-        """Like `gain`, but for the time from the first step to the last: with evaluations, pauses, and the steps of earlier teams."""
+        """The speedup from the first step to the last, including evaluations, pauses and steps with an earlier set of peers."""
         seconds = self._last_at - self._first_at
         if self.is_whole or not self._steps or seconds <= 0:
             return self.gain
@@ -160,7 +185,7 @@ class Pace:
 
     @property
     def saved_seconds(self) -> float | None:
-        """How much sooner than alone the steps have ended. None if one machine would have made other steps."""
+        """The seconds saved compared with a single machine. None if unknown, or if a single machine would make different steps."""
         is_different = self.is_whole or self._counts_samples or self.has_unequal_sites or self.has_copied
         if is_different or self.num_machines == 1 or len(self._steps) < MIN_STEPS:
             return None
@@ -168,11 +193,11 @@ class Pace:
 
     @property
     def has_shared(self) -> bool:
-        """Whether other machines have computed samples of this one's steps."""
+        """Whether other peers computed some of the samples of this peer's steps."""
         return self._own < self._all
 
     def summary(self) -> Iterator[str]:
-        """Yield sentences about the steps, and why the machines are not faster."""
+        """Yield the messages for the end of the training: the steps, any dropped samples, the speedup and the bottleneck."""
         seconds = self._last_at - self._first_at
         steps = steps_sentence(self.num_steps, seconds, self.num_machines, self._own, self._all)
         copied = "; it skipped other steps by copying another peer's model" if self.has_copied else ""
@@ -186,23 +211,23 @@ class Pace:
         yield from self._sentences(self.whole_gain)
 
     def news(self) -> Iterator[str]:
-        """Yield sentences about the gain, once when its measurement has become reliable."""
+        """Yield the speedup messages once after peers joined, as soon as the measurement is reliable."""
         if self._has_news and self._last_at - self._changed_at > NEWS_SECONDS:
             self._has_news = False
             yield from self._sentences(self.gain)
 
     def _sentences(self, gain: float) -> Iterator[str]:
-        # A small site mostly follows the others, so a speedup would say nothing.
+        # A site with little data mostly follows the other sites, so its speedup would be meaningless.
         if self.num_machines > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
             counts_samples = self.is_whole or self._counts_samples
             yield from gain_sentences(gain, self.num_machines, self.reason(), counts_samples=counts_samples)
 
     def reason(self) -> str:
-        """Return why the machines are not much faster together than one of them. Empty if they are."""
+        """Return a message with the bottleneck, or an empty string if the speedup is good."""
         return self.limit()[1]
 
     def limit(self) -> tuple[str, str]:
-        """Return (the key in `script_status.LIMITS`, the sentence) for `reason`."""
+        """Return the bottleneck's key in `script_status.LIMITS` and its message, or two empty strings if there is none."""
         if self.num_machines == 1 or not self._steps or not is_poor(self.gain, self.num_machines):
             return "", ""
         if self.has_unequal_sites:
@@ -236,7 +261,7 @@ class Pace:
         return self._larger_loss(computing, waiting)
 
     def _larger_loss(self, computing: float, waiting: float) -> tuple[str, str]:
-        """Return the limit for inefficient shards or for waiting, whichever costs a step more time. Empty if neither was measured."""
+        """Return inefficient shards or waiting as the bottleneck, whichever costs more. Return empty strings if both are small."""
         if self.whole_seconds and not self.is_whole:
             sharded = median([step.whole / step.growth for step in self._steps])
             slowdown = sharded / max(median(self.whole_seconds), 1e-9)
@@ -246,7 +271,8 @@ class Pace:
         return ("waiting", WAITS.format(fraction)) if fraction >= MIN_WAITING else ("", "")
 
     def _is_latency_bound(self, computing: float, waiting: float) -> bool:
-        # A ring has more hops with each machine. They only count for small vectors, whose bytes can't be the cause.
+        """Return whether network latency explains the waiting time, or why some peers are idle."""
+        # Each peer adds a hop to a ring. Hops are counted only for small vectors, for which bandwidth can't be the cause.
         hops = self.num_machines - 1 if self._num_bytes <= LARGE_BYTES else 1
         if waiting > WAITING * (computing + waiting):
             return is_latency_bound(waiting * self._steps_per_exchange, self.round_trip, ROUND_TRIPS * hops)
@@ -254,10 +280,10 @@ class Pace:
 
 
 def cure_for(ratio: float) -> str:
-    """Return the advice for a slow link. ratio: of `--compress`, or 0."""
+    """Return the fix to suggest for a slow link. `ratio` is the compression ratio, or 0 without `--compress`."""
     return FOR_COMPRESSED if ratio else FOR_LARGE
 
 
 def too_slow(link_seconds: float, cure: str) -> str:
-    """Return the reason why a machine rests whose link needs so long for a gradient."""
+    """Return the message for a peer that is idle because its link needs `link_seconds` to transfer the gradients."""
     return f"a link needs {link_seconds:.1f} s to transfer the gradients, which is longer than a step; use {cure}"

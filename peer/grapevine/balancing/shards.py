@@ -1,10 +1,10 @@
-"""Divides each batch among the machines of a cluster, in proportion to their speeds. So all of them finish at the same time.
+"""Shards each batch among heterogeneous peers in proportion to their throughput, so that all of them finish at the same time.
 
-Samples can't be cut. So a machine gets none if it would need longer for one than the others need for theirs.
+A peer gets no shard if it would need longer for a single sample than the other peers need for their shards.
 
-On a GPU, each new size of a part costs time: cuDNN tunes its kernels for it, and `torch.compile` may compile again. Matrix units also
-prefer multiples of 8. So the parts are multiples of the largest power of two that costs almost no time, which makes the same sizes recur.
-And `Divisions` returns to earlier sizes, and accepts new ones only for a lasting imbalance.
+On a GPU, each new shard size costs time: cuDNN tunes its kernels for it, and `torch.compile` may recompile. Tensor cores also prefer
+multiples of 8. Shard sizes are therefore multiples of the largest power of two that barely slows the step, which makes the same sizes
+recur. In addition, `Divisions` prefers sizes that were used before, and accepts new ones only if an imbalance persists.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Final, Generic, NamedTuple, TypeVar
 
-#: Parts are multiples of this number or of a larger power of two, if a step then takes at most this fraction longer.
+#: Shard sizes are multiples of this number or of a larger power of two, if a step then takes at most this fraction longer.
 MULTIPLE: Final = 8
 ROUNDING_COST: Final = 0.04
-#: So many earlier divisions are remembered. A new one is used when the present one has lost this fraction of a step for each of them.
+#: This many earlier splits are remembered. A new one is accepted once imbalance has cost this fraction of a step per usable one.
 MAX_DIVISIONS: Final = 8
 NEW_DIVISION_STEPS: Final = 0.75
 
@@ -27,9 +27,10 @@ T = TypeVar("T")
 
 
 class Part(NamedTuple):
-    """The part of each batch that one machine computes: from the fraction `start` to the fraction `stop`, both from 0 to 1.
+    """One peer's shard of each batch, as a range from `start` to `stop` in fractions of the batch.
 
-    The parts of all machines touch each other and cover the batch, so together they use each sample once."""
+    The ranges of all peers are adjacent and cover 0 to 1, so each sample is used exactly once.
+    """
 
     start: float = 0.0
     stop: float = 1.0
@@ -40,21 +41,27 @@ class Part(NamedTuple):
         return self.stop - self.start
 
     def of(self, length: int) -> slice:
-        """Return which samples of a batch with so many samples belong to this part. The result can be empty."""
+        """Return this shard's slice of a batch with `length` samples. The slice can be empty."""
         return slice(round(self.start * length), round(self.stop * length))
 
 
-#: The part of a machine that computes whole batches.
+#: The shard of a peer that computes full batches.
 WHOLE = Part()
-#: The part of a machine that computes no samples.
+#: The shard of a peer that computes no samples.
 EMPTY = Part(0.0, 0.0)
 
 
 class Share(NamedTuple):
-    """What one machine must know of a `Plan`. It computes this part of each batch, after `delay` more batches.
+    """One peer's view of the leader's plan.
 
-    speed: as a fraction of that of the fastest machine; 0: the plan has no part for it. num_machines: how many machines make the steps.
-    link_seconds: the values of `Plan.too_far`. lacking: the sum of 1 - speed over all measured machines; 0 if they are equally fast."""
+    Attributes:
+        part: The peer's shard of each batch.
+        delay: The number of batches before this shard takes effect.
+        speed: The peer's throughput as a fraction of the fastest peer's, or 0 if the plan has no shard for it.
+        num_machines: The number of peers that train.
+        link_seconds: For each peer that was refused when it joined, the seconds that its link needs for a gradient, or 0.
+        lacking: The sum of 1 - speed over all measured peers. It is 0 if they are equally fast.
+    """
 
     part: Part = WHOLE
     delay: int = 0
@@ -62,17 +69,20 @@ class Share(NamedTuple):
     num_machines: int = 1
     link_seconds: tuple[float, ...] = ()
     lacking: float = 0.0
-    round_trip: float = 0.0  # as in `Pace`; only with gossip
+    round_trip: float = 0.0  # seconds to the farthest peer and back; only set with gossip
 
 
 def divide(
     speeds: Mapping[int, float], batch_size: int = 0, min_samples: int = 1, to_measure: Iterable[int] = ()
 ) -> dict[int, Part]:
-    """Return the part of each machine, so that the last one finishes as soon as possible, up to ROUNDING_COST.
+    """Return a shard for each peer such that the last peer finishes as early as possible, within `ROUNDING_COST`.
 
-    speeds: samples per second, above 0, by the number of the machine. batch_size: the parts of such a batch are whole samples; 0:
-    unknown. min_samples: a part has so many or none. to_measure: machines that get the smallest part even if they delay the step. Together,
-    they get at most half of the batch."""
+    Args:
+        speeds: The positive throughput of each peer, in samples per second.
+        batch_size: Shard boundaries fall between the samples of a batch of this size. 0 if the size is unknown.
+        min_samples: A peer gets at least this many samples, or none.
+        to_measure: Peers that get a minimal shard even if they delay the step. Together, they get at most half of the batch.
+    """
     sizes = speeds
     if batch_size:
         counts = _round_counts(speeds, batch_size, min_samples)
@@ -88,7 +98,7 @@ def divide(
 
 
 def _round_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
-    """Like `_useful_counts`, but with round numbers if these are almost as good, and give samples to the same machines."""
+    """Return shard sizes, rounded to multiples of a power of two if that is almost as fast and uses the same peers."""
     exact = _useful_counts(speeds, batch_size, min_samples)
     working = {machine: speeds[machine] for machine, count in exact.items() if count}
     limit = (1 + ROUNDING_COST) * max(exact[machine] / speed for machine, speed in working.items())
@@ -102,7 +112,7 @@ def _round_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int
 
 
 def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
-    """Like `_count_samples`, but a machine whose part would be too small gets min_samples or none, whichever ends the step sooner."""
+    """Return shard sizes in which a peer below the minimum gets `min_samples` or nothing, whichever ends the step sooner."""
     counts = _count_samples(speeds, batch_size)
     if not any(0 < count < min_samples for count in counts.values()):
         return counts
@@ -113,13 +123,13 @@ def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: in
         seconds = max(count / speeds[machine] for machine, count in counts.items())
         if seconds <= best_seconds:
             best, best_seconds = counts, seconds
-        if min_samples / speeds[fastest[size - 1]] < seconds:  # the slowest machine does not delay the step
+        if min_samples / speeds[fastest[size - 1]] < seconds:  # the slowest peer does not delay the step
             break
     return best
 
 
 def _clamped_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
-    """Like `_count_samples`, but each machine gets at least min_samples. The batch must be large enough for that."""
+    """Return shard sizes of at least `min_samples` for every peer. The batch must be large enough for that."""
     counts = _count_samples(speeds, batch_size)
     clamped = {machine: min_samples for machine, count in counts.items() if count < min_samples}
     if not clamped:
@@ -129,7 +139,7 @@ def _clamped_counts(speeds: Mapping[int, float], batch_size: int, min_samples: i
 
 
 def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, int]:
-    """Round all parts down. Then give each remaining sample to the machine that finishes it first."""
+    """Return proportional shard sizes. After rounding down, each remaining sample goes to the peer that would finish it first."""
     total = sum(speeds.values())
     counts = {machine: int(batch_size * (speed / total)) for machine, speed in speeds.items()}
     ends = sorted(((counts[machine] + 1) / speed, machine) for machine, speed in speeds.items())
@@ -141,17 +151,25 @@ def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, in
 
 
 class Divisions(Generic[T]):
-    """Decides when the division of a batch changes. tolerance: a division is good if a step takes at most this fraction longer than with
-    the best one."""
+    """Decides when to rebalance the split of a batch among the peers, with hysteresis because new shard sizes are expensive.
+
+    Args:
+        tolerance: A split is kept if a step takes at most this fraction longer than with the best split.
+    """
 
     def __init__(self, tolerance: float) -> None:
         self._tolerance = tolerance
         self._earlier: deque[T] = deque(maxlen=MAX_DIVISIONS)
-        self._lost = 0.0  # steps, since the division was last good
+        self._lost = 0.0  # the time lost since the split was last within the tolerance, in steps
 
     def choose(self, present: T, best: T, excess: Callable[[T], float]) -> T:
-        """Return the division for the next step. excess: returns the fraction by which a division is slower than the best one; infinite
-        if it must not be used."""
+        """Return the split for the next step: the current one, an earlier one, or the best one.
+
+        Args:
+            present: The split in use.
+            best: The optimal split for the latest measurements.
+            excess: Returns the fraction by which a split is slower than the best one, or infinity if it must not be used.
+        """
         if (loss := excess(present)) <= self._tolerance:
             self._lost = 0.0
             return present
@@ -171,24 +189,27 @@ class Divisions(Generic[T]):
 
 
 class PartSchedule:
-    """The parts of this machine, now and later.
+    """Tracks this peer's current shard and its scheduled changes, which take effect at step boundaries.
 
-    part: the part now. num_late: in how many of the next steps it is left out, because this machine is late."""
+    Attributes:
+        part: The current shard.
+        num_late: The number of upcoming steps in which this peer computes nothing, so that it can catch up.
+    """
 
     def __init__(self) -> None:
         self.part = WHOLE
         self.num_late = 0
-        self._is_left_out = False  # in the present step
+        self._is_left_out = False  # in the current step
         self._next: deque[tuple[int, Part]] = deque()
 
     def add(self, part: Part, first: int) -> None:
-        """Use this part from the training batch number `first` on, instead of the parts that were planned for these batches."""
+        """Schedule a shard from training batch number `first` on, replacing what was scheduled for these batches."""
         while self._next and self._next[-1][0] >= first:
             self._next.pop()
         self._next.append((first, part))
 
     def next_part(self, number: int, length: int, is_first_of_step: bool) -> Part | None:
-        """Return the part of the training batch with this number; None: the batch is too small to be divided."""
+        """Return the shard of the training batch with this number and length, or None if the batch is too small to shard."""
         while is_first_of_step and self._next and self._next[0][0] <= number:
             self.part = self._next.popleft()[1]
         if is_first_of_step:

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-#: At first, a machine is silent if nothing has arrived from it for so many seconds.
+#: The initial timeout: a peer is suspected if nothing arrives from it for this many seconds.
 SILENT_SECONDS: Final = 0.6
 
 
 class SilenceLimit:
-    """seconds: after how long a machine counts as silent, at most `max_seconds`. decay: the factor of `shrink`."""
+    """A timeout that doubles after a false alarm, and decays while messages arrive in time.
+
+    Args:
+        max_seconds: The upper bound of the timeout.
+        decay: The factor by which `shrink` multiplies the timeout.
+
+    Attributes:
+        seconds: The current timeout.
+    """
 
     def __init__(self, max_seconds: float, decay: float) -> None:
         self.seconds = SILENT_SECONDS
@@ -17,9 +25,9 @@ class SilenceLimit:
         self._decay = decay
 
     def double(self) -> None:
-        """Handle that a machine counted as silent, but was only slow."""
+        """Double the timeout, because a suspected peer was only slow."""
         self.seconds = min(2 * self.seconds, self._max_seconds)
 
     def shrink(self) -> None:
-        """Handle a message in time. The limit slowly returns to its first value."""
+        """Move the timeout towards its initial value, because a message arrived in time."""
         self.seconds = max(self._decay * self.seconds, SILENT_SECONDS)

@@ -1,4 +1,4 @@
-"""What a machine that runs a script publishes about it, for the web page, `grapevine top` and the metrics."""
+"""The status that a peer publishes about its training script, for the web page, `grapevine top` and the metrics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from grapevine.members.absence import Absence
 
-#: The states of a script, each with its text for people.
+#: The states of a script, each with its display label.
 STATES: Final = {
     "starting": "starting",
     "training": "training",
@@ -21,9 +21,9 @@ STATES: Final = {
     "left_out": "excluded",
     "ended": "ended",
 }
-#: In these states, a script trains without the others, and somebody should look at it.
+#: In these states, a script trains without the other peers and needs the user's attention.
 PROBLEMS: Final = ("cut_off", "differs", "left_out")
-#: What can limit the gain, each with a short text. grapevine/script/shared_calls/profile/advice.py has the sentences with the cures.
+#: The possible bottlenecks, each with its display label. grapevine/script/shared_calls/profile/advice.py has the suggested fixes.
 LIMITS: Final = {
     "loading": "data loading",
     "short": "short forward passes",
@@ -43,7 +43,7 @@ LIMITS: Final = {
     "saving": "saving the training state",
     "again": "recomputed samples",
 }
-#: The parts that add up to the time of a script with shared calls, each with its text for people.
+#: The categories of the default engine's time breakdown, each with its display label. Together they cover the script's run time.
 TIME_PARTS: Final = {
     "start": "startup",
     "trials": "shardability checks",
@@ -61,7 +61,7 @@ MAX_TEXT: Final = 400
 
 
 class ScriptStatus(NamedTuple):
-    """proto/grapevine/v1/gossip.proto explains all fields."""
+    """The state, speedup and progress of one peer's script. proto/grapevine/v1/gossip.proto documents each field."""
 
     host: str = ""
     device: str = ""
@@ -79,6 +79,7 @@ class ScriptStatus(NamedTuple):
     missing: tuple[Absence, ...] = ()
 
     def is_valid(self, num_slots: int) -> bool:
+        """Return whether a status received from another peer has valid text lengths, durations and peer numbers."""
         has_short_texts = all(len(each) <= MAX_TEXT for each in self if isinstance(each, str))
         has_times = all(part in TIME_PARTS and 0 <= each < math.inf for part, each in self.time_parts.items())
         has_sites = len(self.missing) <= num_slots and all(each.is_valid(num_slots) for each in self.missing)
@@ -86,13 +87,17 @@ class ScriptStatus(NamedTuple):
 
 
 def representative(scripts: Iterable[tuple[float, ScriptStatus]]) -> ScriptStatus | None:
-    """Return the status whose gain and progress are those of the run: that of the script which has trained longest with the others.
+    """Return the status whose speedup and progress are shown for the run, or None if there is no script.
 
-    scripts: each with the seconds of its training."""
+    Scripts that are training come first, then those that ended. Among them, the one that trained longest is chosen.
+
+    Args:
+        scripts: Pairs of a script's training time in seconds and its status.
+    """
     best = max(scripts, key=lambda each: (each[1].state == "training", each[1].state == "ended", each[0]), default=None)
     return None if best is None else best[1]
 
 
 def rows_computed_again(scripts: Iterable[ScriptStatus]) -> Counter[int]:
-    """Return for each machine how many of its rows the others had to compute."""
+    """Return, for each peer, how many of its samples other peers had to recompute."""
     return sum((Counter(each.recomputed) for each in scripts), Counter[int]())

@@ -1,8 +1,9 @@
-"""Gives all peers the same clock readings, so that a script which decides by elapsed time takes the same path on each of them.
+"""Gives all peers the same clock readings, so that a script which branches on elapsed time takes the same path on each of them.
 
-A reading is a `Fact`: the first value that reaches the leader counts, and nobody waits for the other peers. During the training it is also
-logged like a value of a tensor (recovery/reads.py), for peers that replay the log. Readings that decide nothing stay local
-(clock_sites.py)."""
+For each reading, the first value that reaches the leader wins, so no peer waits for a straggler. During training, readings are also
+logged like tensor reads (recovery/reads.py) for peers that replay the log. Readings that affect no decision use the local clock
+(clock_sites.py).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ from grapevine.script.shared_calls.tensors.packing import FEW
 from grapevine.script.state.read_keys import is_user_file, read_key
 
 CLOCKS: Final = ("time", "monotonic", "perf_counter")
-#: The keys of the readings before the training begin here. These facts are kept for the whole run.
+#: The first key for readings before the training starts. These readings are kept for the entire run.
 BEFORE_TRAINING: Final = 1 << 44
 #: The results of `decides` are cached for this many lines.
 MAX_LINES: Final = 4096
@@ -40,13 +41,14 @@ _monotonic: Final = time.monotonic
 
 
 class CommonClock:
-    """Seconds since the epoch. It begins with the clock of one peer.
+    """A cluster-wide clock in seconds since the epoch, initialized from the clock of one peer.
 
-    Facts and the log have times without the run's downtime, and the script gets them with all downtime so far. So after a resume, the
-    elapsed time continues at that of the checkpoint, and the clock still fits a deadline or a reading from another source.
+    Agreed and logged times exclude the run's downtime, and all downtime so far is added before the script sees them. After a resume,
+    elapsed time therefore continues from the checkpoint, while absolute time still matches a deadline or another time source.
 
     Args:
-        agree: Returns the first value that any peer has proposed for a key.
+        hooks: Gives access to the script's position and to its log of reads.
+        agree: Returns the first value that any peer proposed for a key.
     """
 
     def __init__(self, hooks: Hooks, agree: Callable[[int, bytes], bytes]) -> None:
@@ -76,6 +78,7 @@ class CommonClock:
         return seconds + (self._downtime or 0.0)
 
     def _read_without_downtime(self, caller: FrameType) -> float:
+        """Return the agreed or logged time for a source line, or a local estimate where the peers can't agree on one."""
         hooks = self._hooks
         if not hooks.runs_script() or (key := read_key("clock", caller)) is None:
             return self._own_time()
@@ -104,25 +107,28 @@ class CommonClock:
         return seconds
 
     def _own_time(self) -> float:
+        """Estimate the common time locally. The result is always later than the last common reading."""
         return max(_rounded(_monotonic() + self._offset), self._last + TICK)
 
     def _propose(self, first_key: int, key: str) -> float:
+        """Propose the local estimate for this reading, and return the value that the leader accepted."""
         digest = blake2b(repr((self._position, key, self._counts[key])).encode(), digest_size=5).digest()
         own = self._own_time()
         return unpack_seconds(self._agree(first_key + int.from_bytes(digest), pack_seconds(own)), own)
 
 
 class _Replacement:
-    """Stands for a function of the module `time`. Like a built-in function, it can be pickled and does not become a method."""
+    """Replaces a clock function of the `time` module. Like a built-in, it can be pickled and is not bound as a method."""
 
     def __init__(self, local: Callable[[], float], clock: CommonClock) -> None:
         update_wrapper(self, local)
         self._local, self._clock, self._name = local, clock, local.__name__
         self._origin = _rounded(clock.local_offset + _monotonic() - local())
         self._decides: dict[tuple[str, int], bool] = {}
-        self._libraries = set[str]()  # the files in which no reading decides
+        self._libraries = set[str]()  # library files, which always get the local clock
 
     def __call__(self) -> float:
+        """Return the common time if the calling line can affect the training, and otherwise the local time."""
         if torch.compiler.is_compiling() or (caller := sys._getframe().f_back) is None:
             return self._local()
         if (path := caller.f_code.co_filename) in self._libraries:

@@ -1,8 +1,10 @@
-"""Finds the lines at which a script reads the clock to decide something, such as when to validate or which learning rate to use.
+"""Finds the source lines whose clock readings affect a decision, such as when to validate or which learning rate to use.
 
-It follows names backwards from each comparison and learning rate, through assignments, results and arguments of functions. It ignores
-scopes and the order of statements. A needless line costs one message for each reading. A missed line keeps the clock of its own peer.
-It reads the user's files that are on the call stack, and those that these import."""
+A static analysis follows names backwards from each comparison and learning rate, through assignments, return values and function
+arguments. It covers the user's files on the call stack and those that they import, and ignores scopes and statement order.
+
+A false positive costs one message per reading. A line that the analysis misses uses the peer's local clock.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 def decides(caller: FrameType) -> bool:
-    """Return whether the clock reading at the present line of this frame may change the training."""
+    """Return whether the clock reading at the current line of this frame may affect the training."""
     path = caller.f_code.co_filename
     if not is_user_file(path):
         return LIGHTNING.fullmatch(module_of(caller)) is not None
@@ -80,6 +82,7 @@ def _nodes(path: str) -> list[ast.AST]:
 
 
 def _is_decision(node: ast.AST) -> bool:
+    """Return whether a node is a comparison, or a call whose name refers to an optimizer option or a scheduler."""
     if isinstance(node, ast.Compare):
         return any(isinstance(operator, _COMPARISONS) for operator in node.ops)
     return isinstance(node, ast.Call) and SETTING.search(_name(node.func)) is not None
@@ -104,6 +107,7 @@ def _values_by_name(nodes: list[tuple[str, ast.AST]]) -> dict[str, list[tuple[st
 
 
 def _bindings(node: ast.AST, functions: dict[str, list[ast.arguments]]) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the (name, expression) pairs that an assignment, a function's return statements or a call's arguments create."""
     if isinstance(node, ast.Assign):
         for target in node.targets:
             yield from _assigned(target, node.value)
@@ -119,6 +123,7 @@ def _bindings(node: ast.AST, functions: dict[str, list[ast.arguments]]) -> Itera
 
 
 def _assigned(target: ast.expr, value: ast.expr) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the (name, expression) pairs of an assignment, unpacking tuples and lists."""
     if not isinstance(target, ast.Tuple | ast.List):
         yield _name(target) or _name(getattr(target, "value", target)), value
     elif isinstance(value, ast.Tuple | ast.List) and len(value.elts) == len(target.elts):

@@ -1,8 +1,9 @@
-"""Tells drift from real differences between machines.
+"""Distinguishes numerical drift from real mismatches between peers, such as different data.
 
-What each machine computes by itself differs by rounding, and training amplifies that. A difference counts as drift if it is small or such a
-computation can explain it, and if it does not return at once after its repair (recovery/healing.py). In both cases, the leader uses no
-shard of a machine that differs."""
+Replicated computations round differently on each peer, and training amplifies the difference. A mismatch counts as drift if it is small
+or a replicated computation can explain it, and if it does not return right after a weight broadcast (recovery/healing.py). Whatever the
+cause, the leader never uses a shard from a mismatched peer.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +16,11 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint, distance
 from grapevine.script.shared_calls.tensors.digests import HALF_TOLERANCE
 
-#: A difference of at most so many tolerances is small.
+#: A difference is small if it is at most this multiple of the fingerprint tolerance.
 SMALL: Final = 10.0
-#: While the weights agree, drift changes the inputs of a call or the gradients of its results by less than this fraction.
+#: While the weights agree, drift changes a forward pass's inputs or the gradients of its outputs by less than this fraction.
 LARGE: Final = 0.3
-#: A difference is real if it has survived so many repairs in a row.
+#: A mismatch is real if it persists after this many consecutive repairs.
 MAX_REPAIRS: Final = 3
 
 
@@ -29,38 +30,47 @@ def is_slight(own: Fingerprint, other: Fingerprint) -> bool:
 
 
 class Drift:
-    """source: the machine that sends its weights after this step, which can be this one. was_healed: whether this one has ever got some.
-    is_copying: it fast-forwards only because of drift. has_whole_call: whether it has computed a call of this step whole."""
+    """Tracks whether this peer may have drifted, and whether a repair is pending.
+
+    Attributes:
+        source: The peer that broadcasts its weights after this step, possibly this one. None if no repair is pending.
+        was_healed: Whether this peer was ever the target of a weight broadcast.
+        is_copying: Whether this peer is fast-forwarding only to repair drift.
+        has_whole_call: Whether it replicated a forward pass in the current step.
+        has_accelerator: Whether it trains on a device other than the CPU.
+    """
 
     def __init__(self) -> None:
         self.source: int | None = None
         self.was_healed = self.is_copying = self.has_whole_call = False
         self.has_accelerator = False
         self._summed = set[int]()  # the ids of the parameters with an all-reduce since their last step
-        self._is_coarse = False  # whether whole calls may use 16 bits or TF32
-        self._own_steps = 0  # for so many further steps, the own computations of this machine can show
+        self._is_coarse = False  # whether replicated passes may use 16-bit floats or TF32
+        self._own_steps = 0  # local computations can cause a mismatch for this many more steps
         self._num_repairs = 0
-        self._calm_steps = 0  # since the last difference
-        self._period = 1  # so many steps include each optimizer
+        self._calm_steps = 0  # steps since the last mismatch
+        self._period = 1  # the number of steps in which each optimizer runs once
 
     @property
     def is_possible(self) -> bool:
-        """Whether this machine has lately computed results or gradients by itself."""
+        """Whether this peer recently computed outputs or gradients locally, which can cause drift."""
         return self.has_whole_call or self._own_steps > 0
 
     def see_whole_call(self) -> None:
+        """Record a replicated forward pass."""
         self.has_whole_call = True
         self._is_coarse |= torch.is_autocast_enabled("cpu")
 
     def see_agreement(self) -> None:
-        """Record an equal fingerprint in a script without an optimizer. It stands for a step."""
+        """Record a matching fingerprint. In a script without an optimizer, it counts as a step."""
         self._calm_steps += 1
 
     def see_sum(self, parameters: Iterable[Tensor]) -> None:
+        """Record that the gradients of these parameters were all-reduced."""
         self._summed.update(map(id, parameters))
 
     def see_step(self, parameters: Sequence[Tensor], num_optimizers: int) -> None:
-        """Record a step with the right weights."""
+        """Record an optimizer step on these parameters, outside a fast-forward."""
         is_own = self.has_whole_call or any(
             id(each) not in self._summed and each.grad is not None for each in parameters
         )
@@ -71,7 +81,7 @@ class Drift:
         self._own_steps = num_optimizers if is_own else max(self._own_steps - 1, 0)
 
     def widen(self, mark: Fingerprint) -> Fingerprint:
-        """Return a fingerprint that allows for the rounding of the whole calls in this step, whose results it may contain."""
+        """Return the fingerprint with a wider tolerance if it may include outputs of this step's low-precision replicated passes."""
         return mark._replace(tolerance=HALF_TOLERANCE) if self.has_whole_call and self._is_coarse else mark
 
     def explains(self, own: Fingerprint, other: Fingerprint) -> bool:

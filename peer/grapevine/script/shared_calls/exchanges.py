@@ -1,7 +1,16 @@
-"""The interface between a script and the protocol: where the script is, whether its weights are right, and four verbs. `lookup` reads the
-log, `gather` exchanges the results of shards, `add_up` all-reduces a vector, and `open_stream` begins that before the vector is complete.
+"""The collective operations of the default engine, as the script's process uses them.
 
-Each of them may answer that the cluster does not help. The script then computes the result itself."""
+Every peer runs the same script, so all peers number their events (forward passes and optimizer steps) identically. This number is the
+event's position. The leader stores the outcome at each position in a replicated log, from which a lagging peer can read it.
+
+- `lookup` reads an entry of the log.
+- `gather` all-gathers the outputs of a sharded forward pass.
+- `add_up` all-reduces a vector.
+- `open_stream` starts an all-reduce before the vector is complete, to overlap it with the backward pass.
+
+If the cluster can't deliver a result, the peer computes it locally. Log entries carry a fingerprint of the weights, inputs and optimizer
+options, with which `accepts` detects that this peer no longer matches the others.
+"""
 
 from __future__ import annotations
 
@@ -49,16 +58,16 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import backward_pass_id
 
-#: The results of a call that has calls inside are logged after all of these. Sums follow from the next number on.
+#: The index at which a forward pass's outputs are logged, after all its nested passes. All-reduces use the indices above it.
 LAST: Final = 1 << 40
-#: A machine gives up after so many copies of the state that have not helped, unless so many training calls lie between two of them.
+#: A mismatched peer leaves if it needs more than `MAX_STRIKES` copies of the state within `HEALED_CALLS` training forward passes.
 MAX_STRIKES: Final = 3
 HEALED_CALLS: Final = 100
-#: A machine that has no memory for a call waits so long for the result of another one.
+#: A peer that runs out of memory in a forward pass waits this long for another peer's outputs.
 OTHERS_SECONDS: Final = 30.0
-#: Whole calls are compared with those of the other machines after so many seconds.
+#: The interval at which the fingerprints of replicated forward passes are compared between peers.
 MARK_SECONDS: Final = 1.0
-#: The name of a compressed sum ends with this text and the ratio.
+#: The name of a compressed all-reduce ends with this text and the compression ratio.
 RATIO: Final = " ratio "
 
 UNLIKE_GPUS: Final = (
@@ -92,12 +101,25 @@ NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current
 
 
 class Needless(SystemExit):
-    """The first process of this machine has ended, so nobody needs the results of this further one."""
+    """Ends an additional peer of a host, whose results are no longer needed because the host's first peer has ended."""
 
 
 class Sum(NamedTuple):
-    """A vector [size] to all-reduce. rows: how many each machine has. seconds: how long this one has computed for it already.
-    fill: writes the vector of the rows of some machines. num_exact: as in `Close.size`. are_factors: as in `Shards`."""
+    """Describes a vector to all-reduce.
+
+    Attributes:
+        name: Identifies the contents. It must be equal on all peers.
+        kind: The number of the call signature.
+        fingerprint: Lets the leader verify that the peers are in the same state.
+        rows: The number of samples of each peer.
+        size: The number of elements.
+        fill: Writes the summed contribution of the given peers' shards into the given vector.
+        seconds: The time that this peer has already spent computing its contribution.
+        are_gradients: Whether the vector holds gradients, which may be quantized.
+        num_exact: The number of elements at the end of the vector that are never quantized.
+        dtype: float32 or bfloat16.
+        are_factors: Whether the vector holds the low-rank factors of `--compress`.
+    """
 
     name: str
     kind: int
@@ -112,7 +134,7 @@ class Sum(NamedTuple):
     are_factors: bool = False
 
     def shards(self, position: Position) -> Shards:
-        """Return the message for the leader, without the shards of this machine."""
+        """Return the message for the leader, still without this peer's contribution."""
         return Shards(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
             size=self.size,
             may_round=self.are_gradients,
@@ -124,20 +146,39 @@ class Sum(NamedTuple):
 
 
 class Stream(NamedTuple):
-    """An all-reduce that was announced. role: waits for the leader's answer; call it before the next request, and before the vector is
-    used. It returns "" if the vector has the sum already, and None if the machines must use `add_up`."""
+    """An all-reduce that was announced to the leader while its vector is still being filled.
+
+    Attributes:
+        vector: The buffer, in memory shared with the daemon.
+        role: Waits for the leader's answer and returns this peer's role. It returns "" if the vector already holds the result, and
+            None if the peers must fall back to `add_up`. Call it before the next request, and before using the vector.
+    """
 
     vector: Tensor
     role: Callable[[], Role | None]
 
 
 class Exchanges:
-    """slot: the number of this machine. position: of the last event. is_exact: whether the weights are right; otherwise the script
-    fast-forwards. settings: as in `Fingerprint`. status: the fields of the next request that others set. adopts: whether this machine
-    takes the weights of the others if it begins with different ones. on_reply: called after each reply of the daemon.
-    on_behind: called when a fast-forward begins. has_zeros: whether it has given the script zeros for a result.
-    before_event: called before each event outside of a call. failure: ends the script, also if that has caught it.
-    ratio: of `--compress`, or 0."""
+    """Runs collective operations through the daemon, and tracks the script's position in the replicated log.
+
+    Args:
+        connection: The connection to the daemon.
+        slot: The number of this peer, like a rank in DDP.
+        adopts: Whether this peer takes the other peers' weights if its initial weights differ.
+
+    Attributes:
+        position: The position of the last event: the number of training forward passes, the number of events since the last of them,
+            and one more index per level of nesting.
+        is_exact: Whether the weights are correct for this position. False during a fast-forward.
+        settings: The optimizer options, such as the learning rate, for fingerprints.
+        status: The template for the next request. Other classes set some of its fields.
+        on_reply: Called after each reply of the daemon.
+        on_behind: Called when a fast-forward starts.
+        before_event: Callbacks that run before each event that is not nested in a forward pass.
+        has_zeros: Whether the current fast-forward has given the script zeros in place of real values.
+        ratio: The compression ratio, or 0 without `--compress`.
+        failure: An error that is raised at every later event, so that it ends the script even if the script catches it.
+    """
 
     def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
         self.slot = slot
@@ -154,22 +195,22 @@ class Exchanges:
         self.has_zeros, self.ratio = False, 0.0
         self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
-        self.depth = 0  # how many of Grapevine's own blocks are open, in which torch behaves as usual
+        self.depth = 0  # the number of open `inside` blocks
         self._adopts = adopts
-        self._scopes: list[Position] = []  # of the calls that are open, each with the number of its last event
-        self._num_sums = 0  # since the last event
+        self._scopes: list[Position] = []  # the position of each running forward pass, plus the index of its last event
+        self._num_sums = 0  # all-reduces since the last event
         self._strikes: list[int] = []
         self._marked_at = -math.inf
-        self.met_at = time.monotonic()  # when the last exchange has ended
+        self.met_at = time.monotonic()  # when the last exchange ended
 
     @property
     def budget(self) -> TimeBudget:
         return self.gain.timer.budget
 
-    # where the script is
+    # positions
 
     def next_position(self, *, is_training: bool = False) -> Position:
-        """Return the position of the next call or optimizer step."""
+        """Advance to the next forward pass or optimizer step, and return its position."""
         if not self._scopes:
             for flush in self.before_event:
                 flush()
@@ -183,23 +224,26 @@ class Exchanges:
         return self.position
 
     def next_sum(self) -> Position:
-        """Return the position of the next sum. It shifts no later event, because a machine that has computed a call whole has no sum."""
+        """Return the position of the next all-reduce.
+
+        All-reduces are numbered separately from events, because a peer that replicated the forward pass has no all-reduce for it.
+        """
         self._num_sums += 1
         return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_sums
 
     @property
     def reads_position(self) -> Position:
-        """Where the reads since the last event are logged: after its sums, also that of recovery/healing.py."""
+        """The log position of the tensor reads since the last event. It follows the event's all-reduces and weight broadcast."""
         return *self.position[:2], 3 * LAST
 
     @property
     def batches_position(self) -> Position:
-        """Where the batches since the last event are logged: directly before the reads."""
+        """The log position of the batches since the last event. It directly precedes the tensor reads."""
         return *self.position[:2], 3 * LAST - 1
 
     @contextmanager
     def scope(self, position: Position) -> Iterator[None]:
-        """Number the events inside a `with` block as parts of the call at this position."""
+        """Number the events inside a `with` block as nested in the forward pass at this position."""
         self._scopes.append((*position, 0))
         try:
             yield
@@ -211,12 +255,12 @@ class Exchanges:
         return bool(self._scopes)
 
     def is_outside(self) -> bool:
-        """Return whether the script's own code runs now, in the thread that trains."""
+        """Return whether the script's own code is running: in the training thread, outside Grapevine and outside a backward pass."""
         return not self.depth and threading.get_ident() == self.thread and backward_pass_id() < 0
 
     @contextmanager
     def inside(self, account: str = "sharing") -> Iterator[None]:
-        """Let torch behave as usual inside a `with` block. account: of its time, as in `Timesheet`."""
+        """Mark a `with` block as Grapevine's own code, in which the torch hooks are inactive. Its time is charged to `account`."""
         self.depth += 1
         try:
             with self.gain.sheet.on(account):
@@ -234,29 +278,44 @@ class Exchanges:
         saved: str = "",
         kind: int | None = None,
     ) -> list[Message]:
-        """Send a request to the daemon, and return the answers to the messages. Raises ClusterError and Needless."""
+        """Send a request to the daemon, and return the answers to its messages.
+
+        Args:
+            until: What the reply waits for: nothing (""), the log entry at `position` if any peer has it ("entry"), a later optimizer
+                step of another peer ("step"), or that no peer needs this script any more ("end").
+            position: The script's position.
+            messages: Protocol messages to send with the request.
+            saved: The path of a saved state that one of the messages offers.
+            kind: The call signature at `position`, if the script is about to compute that forward pass.
+
+        Raises:
+            ClusterError: If this peer can't continue with correct weights.
+            Needless: If this peer is no longer needed.
+        """
         self.link.send(self._request(position)._replace(until=until, saved=saved, kind=kind), *messages)
         return self._answers()
 
     def agree(self, question: str, *, proposal: bool) -> bool:
-        """Return the first answer that any peer has proposed to this question before the next event. It waits only for the leader."""
+        """Agree on a yes-or-no decision at the current position. The first peer's proposal wins, so this waits only for the leader."""
         key = number_of(question, self._scopes[-1] if self._scopes else self.position[:2])
         with self.inside():
             return any(self.propose(key, bytes([proposal]))) if self.link.is_open else proposal
 
     def propose(self, key: int, value: bytes, *, has_position: bool = True) -> bytes:
-        """Return the first value that any peer has proposed for this key. Without `has_position`, the script is not in the log yet."""
-        # The position must not go back before an all-reduce.
+        """Return the first value that any peer proposed for this key. Pass `has_position=False` before the script is being logged."""
+        # The reported position must not move back behind that of an all-reduce.
         position = max(self.position, self.link.position) if has_position else ()
         answers = self.ask("", position, Fact(key, False, value))
         return next((each.data for each in answers if isinstance(each, Fact)), value)
 
     def _request(self, position: Position) -> Ask:
+        """Return a request for this position, with new measurements if they are due."""
         costs, totals = self.gain.report()
         request = self.status._replace(position=position, is_exact=self.is_exact)
         return request if costs is None else request._replace(costs=costs, step=self.gain.step_cost(), totals=totals)
 
     def _answers(self) -> list[Message]:
+        """Wait for the daemon's reply, act on its instructions, and return its answers."""
         answers, view = self.link.answers(), self.link.view
         if view.has_rested:
             self.gain.sheet.divert("waiting", math.inf)
@@ -275,8 +334,11 @@ class Exchanges:
         self.link.send(self._request(shards.position), shards._replace(busy=busy))
 
     def _meet(self, what: Literal["results", "gradients"]) -> list[Message]:
-        """Return the answers to the shards that were sent. All machines have left the last exchange together. So this one waits for
-        machines as long as another one was busy for longer, and then for the link. That needs no common clock."""
+        """Wait for the answers to this peer's contribution, and split the wait into straggler time and communication time.
+
+        All peers left the previous exchange together. The straggler time is therefore the longest compute time since then, minus this
+        peer's. That needs no synchronized clocks.
+        """
         sheet, busy = self.gain.sheet, max(time.monotonic() - self.met_at, 0.0)
         with sheet.on(f"link {what}"):
             answers = self._answers()
@@ -287,9 +349,16 @@ class Exchanges:
         return answers
 
     def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> Entry | None:
-        """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet.
+        """Return the log entry at this position or the first one nested in it, or None if there is none so far.
 
-        kind: as in `Ask`."""
+        Args:
+            position: The position to look up.
+            will_exchange: Whether an exchange follows, which makes a separate status report to the daemon less urgent.
+            kind: The call signature at `position`, if the script is about to compute that forward pass.
+
+        Raises:
+            ClusterError: If this peer is fast-forwarding, and no remaining peer has the entry.
+        """
         link = self.link
         if link.is_open and (
             link.is_due(will_exchange=will_exchange and self.is_exact)
@@ -304,9 +373,9 @@ class Exchanges:
         return link.entry(position)
 
     def lookup_reads(self) -> Entry | None:
-        """Return the entry with the reads since the last event. The sums before it stay available."""
+        """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
         position, number = self.reads_position, LAST + self._num_sums
-        if self.is_exact and not self._knows(position):  # it has the final state of a machine that may be gone
+        if self.is_exact and not self._knows(position):  # it loaded the final state of a peer that may have left
             with self.inside():
                 self.ask("entry", position)
         while not (self.is_exact or self._knows(position)) and self.link.is_open:
@@ -315,7 +384,7 @@ class Exchanges:
         return self.link.entry(position)
 
     def wait_for(self, position: Position) -> Entry | None:
-        """Return the entry of a call that this machine can't compute. None: no other machine has computed it in time."""
+        """Wait for another peer to compute a forward pass for which this peer lacks memory. Return its entry, or None if none does."""
         deadline, self.status = time.monotonic() + OTHERS_SECONDS, self.status._replace(lacks_memory=True)
         try:
             while not self._knows(position) and self.link.view.can_compute and time.monotonic() < deadline:
@@ -328,14 +397,15 @@ class Exchanges:
         return entry if entry is not None and entry.position == position else None
 
     def _knows(self, position: Position) -> bool:
+        """Return whether this peer has received the entry at this position, or knows that there is none."""
         return position <= self.link.view.frontier or self.link.entry(position) is not None
 
     def is_open(self, position: Position) -> bool:
-        """Return whether the cluster has yet to decide the entry at this position, and this machine can help."""
+        """Return whether the entry at this position is still undecided, and this peer can contribute to it."""
         return self.link.is_open and self.is_exact and not self._knows(position)
 
     def record(self, entry: Entry) -> None:
-        """Log a call that this machine has computed by itself."""
+        """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
         if self.is_exact and self.link.is_open:
             self.link.outbox.append(encode(entry._replace(gap=self.gain.gap())))
             if (
@@ -347,7 +417,7 @@ class Exchanges:
                 self.link.outbox.append(encode(Mark(entry.position, entry.fingerprint)))
 
     def begin(self, mark: Fingerprint, name: str) -> None:
-        """Wait for the other machines before the first training call, and compare the fingerprints."""
+        """Wait for the other peers before the first training forward pass, and compare this peer's fingerprint `mark` with theirs."""
         entry = self.lookup(START)
         if self.is_open(START):
             self.ask("", START, Shards(START, name, mark))
@@ -360,6 +430,7 @@ class Exchanges:
                 self.accepts(entry, name, lambda: mark, is_training=True)
 
     def _resume(self, entry: Entry, mark: Fingerprint, name: str) -> None:
+        """Start the fast-forward to a checkpoint. Raises ClusterError if the checkpoint's run started differently."""
         cause = "inputs" if entry.name != name else mark.difference(entry.fingerprint or mark)
         if cause:
             advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
@@ -368,7 +439,15 @@ class Exchanges:
         self.ask("", START)
 
     def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | Whole | None:
-        """Return the entry of a divided call. compute: returns the results of a shard, and whether they are free of NaN."""
+        """Compute this peer's shard of a forward pass, and all-gather the outputs.
+
+        Args:
+            shards: Describes the forward pass and its shard sizes.
+            compute: Returns the serialized outputs of the given peer's shard, and whether they are free of NaN.
+
+        Returns:
+            The log entry with all outputs, `Whole` if the peers must replicate the pass, or None if the cluster delivered nothing.
+        """
 
         def contribute(own: Shards) -> Shards:
             results = [compute(shard, own.division) for shard in own.shards]
@@ -379,21 +458,35 @@ class Exchanges:
         return self._exchange(shards, contribute, "results")
 
     def veto(self, position: Position, kind: int, obstacle: str) -> Entry | Whole | None:
-        """Make all machines compute a call of the plan whole. Return its entry if they have divided it already. obstacle: as in `Whole`."""
+        """Ask all peers to replicate a forward pass that the plan would shard. Return its entry if they already sharded it.
+
+        A non-empty `obstacle` is the reason to stop sharding the call signature `kind` altogether.
+        """
         return self._exchange(Shards(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results")
 
     def add_up(self, total: Sum) -> Tensor | None:
-        """Return the sum of the vectors of all machines. It is valid until the next sum. None: it is unknown, because this machine
-        fast-forwards."""
+        """All-reduce a vector. If the cluster does not deliver the result, compute the contributions of all peers locally.
+
+        Returns:
+            The sum, which is valid until the next all-reduce. None if it is unavailable during a fast-forward.
+        """
         return self.add_up_at(self.next_sum(), total)
 
     def try_to_add_up(self, total: Sum) -> tuple[Tensor | None, bool]:
-        """Return (the sum, or None if the cluster has not delivered it; whether it contains the last vector of this machine)."""
+        """All-reduce a vector without the local fallback.
+
+        Returns:
+            The sum, or None if the cluster did not deliver it, and whether the sum includes this peer's latest contribution.
+        """
         vector = self.add_up_at(position := self.next_sum(), total, computes=False)
         entry = self.link.entry(position)
         return vector, entry is not None and self.slot in entry.sources.values()
 
     def add_up_at(self, position: Position, total: Sum, *, computes: bool = True) -> Tensor | None:
+        """All-reduce a vector at an explicit position, and return the sum or None. `computes` enables the local fallback.
+
+        A small vector is sent inside the messages. A large one is passed to the daemon in shared memory.
+        """
         is_small = 4 * total.size <= SMALL_BYTES
         entry = self.lookup(position, will_exchange=True)
         vector = None if is_small else self._shared_vector(total)
@@ -435,8 +528,15 @@ class Exchanges:
         offer: GroupOffer | None = None,
         on_group: Callable[[GroupPlan], object] = lambda _: None,
     ) -> Stream | None:
-        """Announce an all-reduce before the vector is complete. None: the machines must use `add_up`. group_size: as in `Shards`.
-        takes_part: False refuses it. on_group: gets the leader's answer to the offer, if there is one."""
+        """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `add_up`.
+
+        Args:
+            total: Describes the vector.
+            group_size: The number of peers on this host that the script can reach with torch.distributed.
+            takes_part: False to decline the streamed all-reduce.
+            offer: This peer's offer to join a process group across hosts.
+            on_group: Called with the leader's answer to the offer, if there is one.
+        """
         position = self.next_sum()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == total.name and self.is_exact
@@ -458,6 +558,7 @@ class Exchanges:
         return Stream(vector, role)
 
     def _shared_vector(self, total: Sum) -> Tensor | None:
+        """Return a buffer that is shared with the daemon, or None. This peer leaves the cluster if the allocation fails."""
         try:
             return self.link.vector(total.size, total.dtype) if self.link.is_open else None
         except OSError as error:
@@ -465,7 +566,7 @@ class Exchanges:
             return None
 
     def _accepts_sum(self, entry: Entry, total: Sum, *, has_sum: bool) -> bool:
-        """Return whether this machine can use the sum of an entry. If that is lost and the others are far ahead, it fast-forwards."""
+        """Return whether this peer can use a logged all-reduce. If the gradients are gone and the others are far ahead, fast-forward."""
         if entry.name != total.name:
             own, other = (name.partition(RATIO)[2] for name in (total.name, entry.name))
             if own != other and self.is_exact and entry.name.split()[:2] == total.name.split()[:2]:
@@ -484,6 +585,7 @@ class Exchanges:
     def _exchange(
         self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]
     ) -> Entry | Whole | None:
+        """Contribute this peer's shard, and any shards that the leader reassigns to it, until the leader decides the outcome."""
         request: Compute | None = Compute(
             shards.position, shards.division, (self.slot,) if self.slot in shards.division else ()
         )
@@ -502,10 +604,20 @@ class Exchanges:
         entry = self.link.entry(shards.position)
         return entry if entry is not None and entry.position == shards.position else None
 
-    # machines that differ
+    # mismatches between peers
 
     def accepts(self, entry: Entry, name: str, mark: Callable[[], Fingerprint], *, is_training: bool) -> bool:
-        """Return whether an entry belongs to the present call. If a training call differs, this machine is repaired or leaves."""
+        """Return whether this peer can use a log entry for its current operation, and handle a mismatch.
+
+        During training, numerical drift is repaired silently. After any other mismatch, this peer either copies the state of another
+        peer or leaves the cluster.
+
+        Args:
+            entry: The log entry.
+            name: The name that this peer expects the entry to have.
+            mark: Returns this peer's fingerprint.
+            is_training: Whether the operation belongs to training rather than evaluation.
+        """
         if not self.is_exact or entry.fingerprint is None:
             return entry.name == name
         own = mark()
@@ -514,11 +626,11 @@ class Exchanges:
             self.drift.see_agreement()
         source = min(entry.sources.values(), default=self.slot)
         if cause == "weights" and not is_training and source != self.slot and is_slight(own, entry.fingerprint):
-            self.drift.source = source  # such as a moving average, which no training call compares
+            self.drift.source = source  # for example a moving average, which no training forward pass compares
         if not (cause and is_training):
             return not cause
         is_first, has_copied = entry.position == START, bool(self.status.loaded) or self.drift.was_healed
-        if self.drift.source == self.slot:  # it is no longer in the majority
+        if self.drift.source == self.slot:  # this peer is no longer in the majority
             self.drift.source = None
         if not is_first and entry.name == name and self.drift.explains(own, entry.fingerprint):
             if source != self.slot and self.status.stepped:
@@ -555,14 +667,23 @@ class Exchanges:
         return ". ".join(sentences)
 
     def fall_behind(self) -> None:
-        """Fast-forward from now on, until the state of another machine is loaded."""
+        """Start a fast-forward, which lasts until a training state is loaded."""
         if self.is_exact:
             self.is_exact = False
             self.gain.interrupt()
             self.on_behind()
 
     def leave(self, why: str, *, is_right: bool = True, differs: bool = False) -> None:
-        """Leave the cluster, and tell all machines why. Raises ClusterError unless the script can go on alone with a right result."""
+        """Leave the cluster, and print the reason on all peers. The script continues alone if its state is correct.
+
+        Args:
+            why: The reason, worded to follow "peer N".
+            is_right: Whether this peer's state is still what its script would have computed alone.
+            differs: Whether the reason is a mismatch with the other peers.
+
+        Raises:
+            ClusterError: If the script can't continue alone with a correct result.
+        """
         goes_on = is_right and self.is_exact
         sentence = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
         self.gain.set_problem(f"{why}. It has left the cluster", differs=differs)
@@ -579,11 +700,12 @@ class Exchanges:
         self.announce(f"peer {self.slot} {what}")
 
     def announce(self, sentence: str) -> None:
-        """Print a line on all machines."""
+        """Print a message on all peers."""
         self.link.show(sentence)
         self.link.outbox.append(encode(Notice(sentence)))
 
     def _lose(self) -> None:
+        """Continue alone after the connection to the daemon is lost. Raises ClusterError during a fast-forward."""
         if not self.is_exact:
             raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         print_notice("the connection to the Grapevine daemon was lost; the script continues without the cluster")

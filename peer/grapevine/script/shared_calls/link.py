@@ -1,4 +1,4 @@
-"""The requests of a script to its daemon, and the entries of the log that it has received in advance."""
+"""The script's connection to its daemon, with a cache of the log entries that it received ahead of its position."""
 
 from __future__ import annotations
 
@@ -29,15 +29,25 @@ from grapevine.protocols.shared_calls.messages import (
 )
 from grapevine.system.own_process import print_notice
 
-#: A script reports to its daemon after so many seconds: before a call that it computes whole, and before one that it shares or
-#: takes from a checkpoint.
+#: The intervals at which a script reports to its daemon. The first applies before a replicated forward pass, and the second before
+#: one that is sharded or replayed from a checkpoint.
 REPORT_SECONDS: Final = 0.05
 SHARING_REPORT_SECONDS: Final = 0.5
 
 
 class Link:
-    """view: the last reply. outbox: encoded messages for the next request. has_stream: whether the daemon waits for the
-    end of a streamed sum. on_lost: called if the daemon has ended."""
+    """Sends requests to the daemon, and receives its replies.
+
+    Args:
+        connection: The connection to the daemon.
+        on_lost: Called if the connection is lost.
+
+    Attributes:
+        is_open: Whether the script is still connected.
+        has_stream: Whether a streamed all-reduce is in progress.
+        view: The last reply.
+        outbox: Encoded messages to send with the next request.
+    """
 
     def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:
         self.is_open = True
@@ -50,20 +60,20 @@ class Link:
         self._positions: list[Position] = []
         self._memory, self._new_file = torch.zeros(0, dtype=torch.uint8, device="cpu"), ""
         self._is_half, self._size = False, 0  # of the vector in that memory
-        self._num_summed = 0  # as in `Progress`
+        self._num_summed = 0  # the completed elements of the streamed all-reduce, or FAILED
         self._replied_at = 0.0
         self._shown = ""
-        self._number = 0  # of the last request
-        self.position: Position = ()  # of the last request
+        self._number = 0  # the sequence number of the last request
+        self.position: Position = ()  # the position in the last request
         self._is_broken = False
 
     @property
     def is_idle(self) -> bool:
-        """Whether the script can send a request now. A signal handler can run in the middle of another one."""
+        """Whether the script can send a request now. A signal handler may run while another request is in progress."""
         return self.is_open and self.view.number == self._number and not (self.has_stream or self._is_broken)
 
     def is_due(self, *, will_exchange: bool) -> bool:
-        """Return whether the script should report to its daemon. An exchange does that too."""
+        """Return whether a status report to the daemon is due. An exchange includes one, so `will_exchange` extends the interval."""
         is_rare = will_exchange or self.view.can_resume
         return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if is_rare else REPORT_SECONDS)
 
@@ -73,7 +83,7 @@ class Link:
         return self.answers()
 
     def send(self, ask: Ask, *messages: Message) -> None:
-        """The first half of `ask`."""
+        """Send a request with the outbox and these messages, without waiting. `answers` receives the reply."""
         if self.is_open and not self._is_broken:
             data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
             self.position = ask.position
@@ -84,8 +94,8 @@ class Link:
                 )
 
     def answers(self) -> list[Message]:
-        """The second half of `ask`."""
-        if self._is_broken:  # the daemon has ended, or a signal has interrupted a message and the script goes on
+        """Wait for the reply to the last request. Cache its log entries, print its notices, and return the remaining messages."""
+        if self._is_broken:  # the daemon ended, or a signal interrupted a transfer and the script continued
             self.close()
             self._on_lost()
         if not self.is_open or self.view.number == self._number:
@@ -111,7 +121,7 @@ class Link:
         return answers
 
     def show(self, sentence: str) -> None:
-        """Print a notice, but only once if several machines send it."""
+        """Print a notice, but only once if several peers send it."""
         if sentence != self._shown:
             self._shown = sentence
             print_notice(sentence)
@@ -122,7 +132,7 @@ class Link:
         self._is_broken = False
 
     def _receive(self, seconds: float | None) -> Message | None:
-        """The daemon has the deadlines."""
+        """Return the next message, or None after `seconds`. Waiting without a limit is safe, because the daemon enforces the timeouts."""
         if not self._connection.poll(seconds):
             return None
         self._is_broken = True
@@ -130,14 +140,14 @@ class Link:
         return decode(data)
 
     def send_progress(self, stop: int) -> None:
-        """Send a `Progress`, unless the stream has ended."""
+        """Report to the daemon that the first `stop` elements of the streamed vector are ready, unless the stream has ended."""
         self.has_stream &= not self._is_broken
         if self.has_stream:
             with suppress(OSError):  # the next request notices it
                 self._send(Progress(stop))
 
     def progress(self, *, waits: bool) -> int:
-        """Return how many elements of the streamed sum are complete, or FAILED. waits: for the next message."""
+        """Return how many elements of the streamed all-reduce are complete, or FAILED. With `waits`, block until the next update."""
         while self.has_stream:
             try:
                 message = Progress(FAILED) if self._is_broken else self._receive(None if waits else 0.0)
@@ -151,7 +161,7 @@ class Link:
         return self._num_summed
 
     def entry(self, position: Position) -> Entry | None:
-        """Return the entry at this position, or the first one inside the call there. Forget those of earlier events."""
+        """Return the cached entry at this position or the first one nested in it, or None. Evict the entries of earlier events."""
         first = bisect_left(self._positions, position[:2])
         for earlier in self._positions[:first]:
             del self._entries[earlier]
@@ -161,7 +171,7 @@ class Link:
         return self._entries[self._positions[at]] if is_inside else None
 
     def vector(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Return memory for the next sum [size], which the daemon can use too. dtype: float32 or bfloat16. Raises OSError."""
+        """Return a float32 or bfloat16 buffer of `size` elements for the next all-reduce, shared with the daemon. Raises OSError."""
         if (num_bytes := size * dtype.itemsize) > len(self._memory):
             path = make_file(num_bytes + 2)  # the daemon uses a multiple of four bytes
             with torch.inference_mode(False):

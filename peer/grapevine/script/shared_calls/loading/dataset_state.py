@@ -65,6 +65,7 @@ class DatasetState:
                     queue.append((path, value))
 
     def snapshot(self) -> Snapshot:
+        """Return the current state of all generators and counters."""
         generators = {path: _get_state(generator) for path, generator in self._generators.items()}
         return Snapshot(generators, {path: _count(*place) for path, place in self._counters.items()})
 
@@ -78,6 +79,7 @@ class DatasetState:
         return changes, next((path for path, value in after.counters.items() if value != before.counters[path]), "")
 
     def restore(self, changes: Mapping[str, Any]) -> None:
+        """Set the generators to the states that `changes_since` returned, possibly in another process."""
         for path in changes.keys() & self._generators.keys():
             _set_state(self._generators[path], changes[path])
 
@@ -119,6 +121,7 @@ def _is_in(definition: Any, packages: set[str]) -> bool:
 
 
 def _count(container: Any, key: Any) -> object:
+    """Return a cheap summary of `container[key]` for detecting changes: a number's value or a container's length."""
     try:
         value = container[key]
     except LookupError:

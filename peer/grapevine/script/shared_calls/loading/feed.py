@@ -1,7 +1,8 @@
-"""Chooses the source of each batch of a DataLoader: the log, the first process of this host, or the loader's own workers.
+"""Chooses the source of each batch of a DataLoader: the replicated log, the first peer on this host, or the loader's own workers.
 
-The sampler always runs as usual. While batches come from elsewhere, the tasks for the workers are held back. The next task that a worker
-gets carries the changes of all those that it has missed."""
+The sampler always runs as usual. While batches come from another source, their tasks are not sent to the workers. The next task that a
+worker gets carries the state changes, such as those of random generators, of all tasks that it missed.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +30,17 @@ from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.loader_internals import fed_iterator
 from grapevine.system.torch_internals import GET_ITERATOR
 
-#: A process waits for a batch of the first one for this many seconds, plus a multiple of the time that the last batch took to load.
+#: A peer waits this many seconds for a batch from the host's first peer, plus a multiple of the last batch's loading time.
 WAIT_SECONDS: Final = 5.0
 WAIT_FACTOR: Final = 4.0
 
 
 class Loaders:
-    """Gives the DataLoaders of a script their feeds.
+    """Patches DataLoader so that each of its iterators gets its batches through a `BatchFeed`.
 
     Args:
-        skipping: Returns the batches in the log, or None where the script's code is not logged, such as before the first step.
-        host: The connection to the other processes of this host, if there are any.
+        skipping: Returns the `Skipping`, or None while the script is not being logged, such as before the first step.
+        host: The connection to the other peers on this host, if there are any.
     """
 
     def __init__(self, skipping: Callable[[], Skipping | None], host: HostBatches | None) -> None:
@@ -50,6 +51,7 @@ class Loaders:
 
     @contextmanager
     def active(self) -> Iterator[None]:
+        """Apply the patch inside a `with` block."""
         try:
             with patched(DataLoader, GET_ITERATOR, self._feeding):
                 yield
@@ -58,6 +60,8 @@ class Loaders:
                 self._host.close()
 
     def _feeding(self, make_iterator: Method) -> Method:
+        """Wrap the method that creates a DataLoader's iterator. Child processes and out-of-order loaders are left unchanged."""
+
         def new(loader: DataLoader[Any]) -> Any:
             if os.getpid() != self._pid or not getattr(loader, "in_order", True):
                 return make_iterator(loader)
@@ -70,6 +74,7 @@ class Loaders:
         return new
 
     def _history(self, loader: DataLoader[Any], host: HostBatches | None) -> LoaderHistory:
+        """Return the history of all loaders with the same dataset class, length, batch size and sampler class."""
         dataset: Any = loader.dataset
         label = type(dataset).__name__
         size = None
@@ -103,11 +108,13 @@ class _Task:
 
 
 class _Skipped(NamedTuple):
+    """A placeholder batch that was built from the log."""
+
     batch: Any
 
 
 class BatchFeed:
-    """The `Feed` of one iterator."""
+    """Supplies the batches of one DataLoader iterator. It implements `Feed` (system/loader_internals.py)."""
 
     def __init__(
         self,
@@ -132,6 +139,7 @@ class BatchFeed:
 
     @contextmanager
     def timed(self) -> Iterator[None]:
+        """Count a `with` block as time spent waiting for the DataLoader."""
         began = time.monotonic()
         yield
         if (skipping := self._skipping()) is not None:
@@ -140,6 +148,7 @@ class BatchFeed:
     # without workers
 
     def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
+        """Return the next batch of a loader without workers: a placeholder if it can be skipped, and otherwise the real batch."""
         history, skipping = self._history, self._skipping()
         self._num_fetched += 1
         if skipping is None or not (history.is_slow or skipping.is_behind):
@@ -171,12 +180,14 @@ class BatchFeed:
     # with workers
 
     def restart(self, base_seed: int) -> None:
+        """Start a new epoch."""
         # If the script has left an epoch early, persistent workers have still drawn random numbers for the prefetched batches.
         self._send_all()
         self._tasks.clear()
         self._base_seed = base_seed
 
     def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
+        """Register the task for a batch. It goes to its worker at once, unless the batch is expected from another source."""
         key = self._key(number, indices)
         ticket = None if self._host is None else self._host.request(number_of(key, self._base_seed, worker))
         self._tasks[number] = _Task(copy.copy(indices), key, worker, send, ticket)  # a sampler may reuse its list
@@ -184,6 +195,7 @@ class BatchFeed:
             self._send_all()
 
     def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
+        """Return a batch from the log or from the host's first peer, or None if the loader's own worker must load it."""
         task, history = self._tasks.get(number), self._history
         if task is None or task.send is None:
             return None
@@ -204,6 +216,7 @@ class BatchFeed:
         return None
 
     def deliver(self, number: int, result: Loaded | _Skipped) -> Any:
+        """Return the batch for the script. A real batch is also logged, and determines the expected source of the next ones."""
         task, history = self._tasks.pop(number), self._history
         self._forget_before(number)
         is_published = False
@@ -228,6 +241,7 @@ class BatchFeed:
                 skipping.see_difference(self._history)
 
     def _look_up(self, task: _Task) -> Skipping | None:
+        """Look up a task's batch in the log, at most once. Return the `Skipping`, or None if the script is not being logged."""
         skipping = self._skipping()
         if skipping is not None and not task.is_looked_up:
             task.logged = skipping.find(self._history, task.key)
@@ -235,6 +249,7 @@ class BatchFeed:
         return skipping
 
     def _pass_over(self, task: _Task, changes: dict[str, Any]) -> None:
+        """Cancel a task, and keep its state changes for the worker's next task."""
         task.send = None
         self._missed[task.worker] |= changes
 
@@ -243,6 +258,7 @@ class BatchFeed:
             self._send(number, task)
 
     def _send(self, number: int, task: _Task) -> None:
+        """Send a task to its worker, unless it was already sent or cancelled."""
         if task.send is None:
             return
         destination = None

@@ -55,7 +55,7 @@ class Request(NamedTuple):
 
 
 def _receive_request(*fields: Any) -> Request:
-    """Unpickling prepares the worker, so this works with every start method and needs no `worker_init_fn`."""
+    """Unpickle a request, and patch the worker's fetchers. This works with every start method and needs no `worker_init_fn`."""
     for fetcher_class in (MapFetcher, StreamFetcher):
         _accept_requests(fetcher_class)
     return Request(*fields)
@@ -63,6 +63,7 @@ def _receive_request(*fields: Any) -> Request:
 
 @cache
 def _accept_requests(fetcher_class: Any) -> None:
+    """Patch a fetcher class, once, so that it accepts a `Request` in place of indices."""
     original = fetcher_class.fetch
 
     def fetch(fetcher: Any, indices: Any) -> Any:
@@ -72,6 +73,7 @@ def _accept_requests(fetcher_class: Any) -> None:
 
 
 def state_of(fetcher: Any) -> DatasetState:
+    """Return the cached `DatasetState` of a fetcher's dataset."""
     if fetcher not in _states:
         _states[fetcher] = DatasetState(fetcher.dataset, fetcher.collate_fn)
     return _states[fetcher]
@@ -95,6 +97,7 @@ def load(fetcher: Any, request: Request) -> Loaded:
 
 
 def _describe(fetcher: Any, loaded: Loaded, changes: dict[str, Any], counter: str) -> Loaded:
+    """Add what another peer needs to skip the batch (state changes, outline and checksum), or the reason why it can't."""
     if isinstance(fetcher, StreamFetcher):
         if not (hasattr(fetcher.dataset, "state_dict") and hasattr(fetcher.dataset, "load_state_dict")):
             return loaded._replace(obstacle="it is an IterableDataset without state_dict() and load_state_dict()")

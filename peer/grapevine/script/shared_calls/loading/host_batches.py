@@ -30,7 +30,7 @@ from torch import Tensor
 from grapevine.script.shared_calls.loading.outline import is_plain_tensor
 
 SHARED_MEMORY: Final = "/dev/shm"
-#: A process that is behind stores this many batches more than it has prefetched. If they are small, it stores more, up to both limits.
+#: A lagging process buffers this many batches beyond those that it prefetched. It buffers more small ones, up to both limits.
 SPARE_BATCHES: Final = 8
 MAX_BATCHES: Final = 128
 MAX_BYTES: Final = 1 << 28
@@ -125,6 +125,7 @@ class HostBatches:
         return ticket
 
     def destination(self, ticket: Ticket, num_prefetched: int) -> Destination | None:
+        """Return where a worker should publish a batch, or None if this process is a receiver or no receiver has room."""
         sockets = [path for number, path in enumerate(self._paths) if number and not self._board[number]]
         if self.is_receiver or not sockets:
             return None
@@ -146,6 +147,7 @@ class HostBatches:
         return _Reader(memory).load()
 
     def was_published(self, ticket: Ticket) -> bool:
+        """Return whether this batch arrived recently, even if it came too late to be used."""
         with self._changed:
             return ticket in self._recent
 
@@ -175,6 +177,7 @@ class HostBatches:
                 self._changed.notify()
 
     def _receive(self) -> None:
+        """Map all batches that are queued in the socket, and update this process's "full" flag. The caller holds the lock."""
         if self._socket is None:
             return
         with suppress(OSError):  # the queue is empty
@@ -224,6 +227,7 @@ class _Writer(pickle.Pickler):
         self.is_slice = self._end > 4 * self._used_bytes + (1 << 20)
 
     def persistent_id(self, value: Any) -> Any:
+        """Reserve space in the file for a tensor's storage, and return a reference to it. Other values are pickled as usual."""
         if not is_plain_tensor(value) or not value.numel():
             return None
         storage = value.untyped_storage()  # views still share their memory in the receiver
@@ -245,6 +249,8 @@ class _Writer(pickle.Pickler):
 
 
 class _Reader(pickle.Unpickler):
+    """Unpickles a file written by `_Writer`. Large tensors use the mapped memory without a copy."""
+
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
         self._storages: dict[int, torch.UntypedStorage] = {}

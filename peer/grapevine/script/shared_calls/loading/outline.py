@@ -72,6 +72,7 @@ class Outline:
         return checksum
 
     def _describe(self, value: Any, depth: int) -> Any:
+        """Return the JSON form of a value, and collect its tensors, binary data and classes."""
         kind: Any = type(value)
         self._room -= value.nbytes if kind is numpy.ndarray else len(value) if kind in (str, bytes) else 8
         if self._room < 0:
@@ -133,6 +134,8 @@ def decode(data: bytes, classes: Mapping[str, type] = {}, on_zeros: Callable[[Te
 
 
 class _Builder:
+    """Rebuilds a value from the JSON form of its outline."""
+
     def __init__(
         self, values: list[bytes], blobs: list[bytes], classes: Mapping[str, Any], on_zeros: Callable[[Tensor], object]
     ) -> None:
@@ -166,6 +169,7 @@ class _Builder:
         raise ValueError("invalid outline")
 
     def _tensor(self, data: bytes, dtype: torch.dtype, shape: torch.Size) -> Tensor:
+        """Return a tensor with this data, or zeros if the outline has no data for it."""
         if not shape.numel():
             return torch.empty(shape, dtype=dtype, device="cpu")
         if data:

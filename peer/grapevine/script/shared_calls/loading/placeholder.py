@@ -51,7 +51,7 @@ class Origin(Protocol):
         """Return the origin of a tensor that was computed from both."""
 
     def see_use(self) -> bool:
-        """Handle a use of the values, and return whether the script's own code makes it. Raises after the fast-forward."""
+        """Record a use of the values, and return whether it comes from the script's own code. Raises if the fast-forward has ended."""
 
     def reject(self, reason: str) -> NoReturn:
         """End the script, because it needs the real batch."""
@@ -66,6 +66,7 @@ class Placeholder(Tensor):
     def __torch_function__(
         cls, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
+        """Run an operation and mark its outputs as placeholders. Reject it if the wrong values could outlive the fast-forward."""
         name = getattr(function, "__name__", "")
         inputs = tensors_in((args, kwargs))
         placeholders = [each for each in inputs if type(each) is Placeholder]
@@ -139,6 +140,7 @@ def tracked_constructors() -> Iterator[None]:
 
 
 def tensors_in(value: object) -> list[Tensor]:
+    """Return the tensors in nested lists, tuples, dicts and slices."""
     if isinstance(value, Tensor):
         return [value]
     if isinstance(value, dict):
@@ -149,11 +151,12 @@ def tensors_in(value: object) -> list[Tensor]:
 
 
 def _selects(name: str, args: Sequence[Any]) -> bool:
+    """Return whether the output shape of an operation depends on the values of its inputs."""
     if name == "__getitem__":
         return any(type(each) is Placeholder and each.dtype is torch.bool for each in tensors_in(args[1:]))
     return name in _SELECTING or (name == "where" and len(args) == 1)
 
 
 def _is_small(tensor: Tensor) -> bool:
-    """Return whether the state replaces this tensor. A view counts with its whole storage."""
+    """Return whether a tensor is small enough to be restored at the end of the fast-forward. A view counts with its entire storage."""
     return type(tensor) is Tensor and tensor.untyped_storage().nbytes() <= SMALL_BYTES

@@ -30,16 +30,16 @@ from grapevine.script.shared_calls.loading.placeholder import (
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 
-#: A loader is logged from the time when this many batches in a row have each taken longer than this.
+#: Logging starts for a loader once NUM_SLOW consecutive batches each took longer than SLOW_SECONDS.
 NUM_SLOW: Final = 3
 SLOW_SECONDS: Final = 0.002
 #: A loader that works in bursts is logged once it has exceeded that rate by this many seconds in total.
 BURST_SECONDS: Final = 1.0
-#: Skipping begins only at a distance of more than this many training forward passes.
+#: Skipping starts only if the peer is more than this many training forward passes behind.
 MIN_DISTANCE: Final = 16
 #: The number of skipped batches grows by this factor between two checks.
 CHECK_GROWTH: Final = 8
-#: A script that uses a batch after more than this many training forward passes keeps its batches.
+#: A script that uses a batch after more than this many training forward passes is assumed to store its batches.
 MAX_AGE: Final = 512
 #: The most that is logged between two events, such as forward passes.
 MAX_ENTRY_BYTES: Final = 1 << 20
@@ -86,6 +86,7 @@ class LoaderHistory:
         return 2 * max(self.max_age, 1)
 
     def add(self, seconds: float) -> None:
+        """Record how long a batch took to load."""
         self.seconds += seconds / max(self.num_workers, 1)
         if not self.is_slow:
             self.num_slow = self.num_slow + 1 if seconds > SLOW_SECONDS else 0
@@ -93,12 +94,14 @@ class LoaderHistory:
 
 
 class Skipping:
-    """The batches in the log of one script.
+    """Writes descriptions of batches to the log, and builds placeholder batches from them during a fast-forward.
 
     Args:
+        exchanges: Gives access to the replicated log.
+        request: The options of the run.
         destination: Returns the number of training forward passes at the end of the fast-forward, or None if that is not known yet.
-        restart: Asks `grapevine run` to start the script again. None with `grapevine.join`, which neither logs nor skips batches.
-        is_first: Whether this is the first process of its host.
+        restart: Asks `grapevine run` to restart the script. None with `grapevine.join`, which neither logs nor skips batches.
+        is_first: Whether this is the first peer on its host.
     """
 
     def __init__(
@@ -134,7 +137,7 @@ class Skipping:
 
     @property
     def is_behind(self) -> bool:
-        """Whether it pays to look for batches in the log."""
+        """Whether this peer is far enough behind to look for its batches in the log."""
         return self.is_skipping or self._distance() > MIN_DISTANCE
 
     # the log
@@ -182,7 +185,7 @@ class Skipping:
             self.see_difference(history)
 
     def see_difference(self, history: LoaderHistory) -> None:
-        """Handle that a loader does not produce the batch that the log describes."""
+        """Stop skipping a loader whose batch differs from the log. If batches were already skipped, the script must restart."""
         if history.num_skipped:
             self.reject(history, "its batches depend on state that Grapevine can't restore")
         history.classes = None
@@ -254,6 +257,7 @@ class Skipping:
     # when skipping fails
 
     def reject(self, history: LoaderHistory, reason: str) -> NoReturn:
+        """End the script with a ClusterError, and request a restart in which this loader's batches are loaded."""
         raise self._request_restart(Reload(history.name, reason), f"the batches of {history.label}")
 
     def blame(self, error: BaseException) -> BaseException:
@@ -272,6 +276,7 @@ class Skipping:
         return self._request_restart(Reload(ALL_LOADERS, reason), "the batches")
 
     def _request_restart(self, reload: Reload, what: str) -> ClusterError:
+        """Request a restart, once and only if no progress would be lost. Return the error that ends the script."""
         if self._rejection is None:
             assert self._restart is not None
             message = f"can't skip {what}, because {reload.reason}"
@@ -284,6 +289,7 @@ class Skipping:
         return self._rejection
 
     def _explain(self, history: LoaderHistory, reason: str) -> None:
+        """Print once why a fast-forward can't skip the batches of a slow loader, and how much time that adds."""
         distance = self._distance()
         if distance <= MIN_DISTANCE or not history.is_slow or history.is_explained or not reason:
             return
@@ -310,10 +316,12 @@ class SkippedBatches(NamedTuple):
     loaded: Position
 
     def combined(self, other: SkippedBatches) -> SkippedBatches:
+        """Return the origin of a tensor computed from two placeholders. It keeps the older batch of each loader."""
         older = {history: min(call, self.calls.get(history, call)) for history, call in other.calls.items()}
         return SkippedBatches(self.skipping, self.calls | older, min(self.loaded, other.loaded))
 
     def see_use(self) -> bool:
+        """Record a use of the batches, and return whether it comes from the script's own code. Reject batches that are too old."""
         exchanges = self.skipping.exchanges
         for history, call in self.calls.items():
             history.max_age = max(history.max_age, exchanges.position[0] - call)
@@ -338,6 +346,7 @@ def passed_to_model(placeholders: list[Placeholder]) -> Iterator[None]:
 
 
 def _unpack(entry: Entry | None) -> dict[int, list[Loaded]]:
+    """Return the batch descriptions in a log entry, by key."""
     found: dict[int, list[Loaded]] = {}
     if entry is not None:
         with suppress(ValueError, IndexError, struct.error):

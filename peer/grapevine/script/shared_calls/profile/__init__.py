@@ -1,1 +1,1 @@
-"""What is known about each kind of call, from trials and from measured times, and the gain that follows."""
+"""Profiling for the default engine: whether each forward pass can be sharded, what it costs, and the resulting speedup."""

@@ -1,4 +1,4 @@
-"""Finds the largest measured part of the steps' time that can shrink, and says how."""
+"""Finds the bottleneck of a run in its time breakdown, and suggests a fix to the user."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import ONE_ROW
 from grapevine.script.shared_calls.profile.timesheet import parts_of
 
-#: Shorter steps gain nothing, because an exchange has a fixed cost.
+#: Steps shorter than this get no speedup, because each exchange has a fixed cost.
 SHORT_SECONDS: Final = 0.0125
-#: So many calls of a kind are whole until the machines have measured them and agreed on a plan.
+#: This many forward passes of a call signature are replicated while the peers time them and agree on a sharding plan.
 FIRST_CALLS: Final = 4
-#: `--compress` is suggested if it leaves at most this fraction of the bytes, and can raise the gain by this factor.
+#: `--compress` is suggested only if it leaves at most this fraction of the bytes.
 WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
-#: A part with a smaller fraction of the time explains nothing.
+#: With small batches or short steps, a category needs this fraction of the time to be reported ahead of script code and the optimizer.
 MIN_PART: Final = 0.05
 
 CURES: Final = {
@@ -43,17 +43,29 @@ CURES: Final = {
     "again": "this peer recomputes samples, either for stragglers or because one forward pass has several backward passes",
 }
 _OF_PART: Final = {"script": "loading", "sharing": "short"}
-#: For an inner module, these limits only show that the module around it must be sharded instead.
+#: For a submodule, these bottlenecks are only symptoms. The cause is that the enclosing module can't be sharded.
 _OF_INNER: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
 
 
 def whole_account(kind: Kind) -> str:
+    """Return the `Timesheet` account for the replicated passes of a call signature."""
     return f"whole {kind.number}"
 
 
 class Advice(NamedTuple):
-    """sums: the accounts and counts of some steps, as in gain.py. gain: in these steps. steps: of the whole training.
-    is_remote: whether there are several hosts. round_trip: the seconds to the farthest one and back."""
+    """Diagnoses a poor speedup from the measurements of a range of steps.
+
+    Attributes:
+        sums: The seconds per `Timesheet` account in these steps, and the counters that `Gain` keeps.
+        gain: The speedup in these steps.
+        steps: The number of steps since the training began.
+        kinds: All call signatures.
+        plan: The leader's sharding plan, with its reasons for replicating call signatures.
+        num_machines: The number of peers.
+        min_batch_norm: The value of `--min-batch-norm`.
+        is_remote: Whether the peers run on more than one host.
+        round_trip: The round-trip time to the farthest peer, in seconds.
+    """
 
     sums: defaultdict[str, float]
     gain: float
@@ -66,7 +78,7 @@ class Advice(NamedTuple):
     round_trip: float
 
     def limit(self) -> tuple[str, str]:
-        """Return (the key in CURES, a sentence with the part and its cure)."""
+        """Return the bottleneck's key in `CURES`, and a message with its share of the step time and its fix."""
         parts = parts_of(self.sums)
         main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
         whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
@@ -78,7 +90,7 @@ class Advice(NamedTuple):
             name = "saving"
         outer = self._checked_variant(kind.outer or kind)
         is_hidden = name in _OF_INNER or (name, part) == ("trials", "whole")
-        # If the inner modules pay, the remaining waits have the usual causes.
+        # If sharding the submodules already gives a good speedup, report the ordinary bottleneck.
         if is_hidden and self._why_whole(outer) == "whole" and (part == "whole" or self.gain < WORTH_SUGGESTING):
             name, kind = "whole", outer
         share = parts[part] / self.sums["all"]
@@ -88,19 +100,21 @@ class Advice(NamedTuple):
         )
 
     def _checked_variant(self, kind: Kind) -> Kind:
-        """Return a kind of the same model that has failed its check, unless this one is checked or another one has passed.
+        """Return the call signature whose shardability check represents `kind`.
 
-        The batches of a detector differ in their numbers of boxes, so it has many kinds, and most of them are never checked."""
+        That is `kind` itself, unless it is unchecked and all checked signatures of the same model failed. For example, a detection
+        model has one signature per number of boxes, and most of them are never checked.
+        """
         checked = [each for each in self.kinds if each.label == kind.label and not each.is_unchecked]
         if kind.is_unchecked and checked and all(each.recipe and each.recipe.obstacle for each in checked):
             return checked[0]
         return kind
 
     def _largest_part(self, parts: dict[str, float], whole: Kind) -> str:
-        """Return the part of the time that can shrink the most."""
+        """Return the time category with the largest possible saving. `whole` is the signature with the most replicated time."""
         savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
         savings["shards"] -= self.sums["alone"] / self.num_machines
-        # Batches that are too small for shared calls are too small for --split loader too. Very short steps gain from neither.
+        # Batches too small for the default engine are also too small for --split loader. Very short steps benefit from neither.
         is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
         if is_small or self._has_short_steps:
             others = savings | {"script": 0.0, "optimizer": 0.0}
@@ -112,6 +126,7 @@ class Advice(NamedTuple):
         return self.sums["all"] < SHORT_SECONDS * self.sums["steps"]
 
     def _cure(self, name: str, kind: Kind) -> str:
+        """Return the message for the bottleneck `name`, filled in with the measurements of a call signature."""
         costs = kind.costs
         return CURES[name].format(
             label=kind.label
@@ -132,16 +147,22 @@ class Advice(NamedTuple):
         )
 
     def _faster_loading(self) -> str:
-        """Return the advice for the time in DataLoaders, if splitting them would save enough. DDP repeats the rest too."""
+        """Return advice on data loading if `--split loader` would save enough time, and otherwise an empty string.
+
+        Only the time in DataLoaders counts, because every peer repeats the remaining script code with any engine, as with DDP.
+        """
         seconds, loader = self.sums["all"], self.sums["loader"]
         if self._has_short_steps or seconds < WORTH_SUGGESTING * (seconds - loader * (1 - 1 / self.num_machines)):
             return ""
         return f", and waits for a DataLoader {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
     def _why_whole(self, kind: Kind) -> str:
+        """Return the key of the bottleneck that explains why a call signature is replicated."""
         unsharded = [each for each in self.kinds if each.label == kind.label and each.recipe and each.recipe.obstacle]
         last_step = max(each.last_step for each in unsharded) if kind in unsharded else kind.last_step
-        if last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
+        if (
+            last_step < FIRST_CALLS < self.steps
+        ):  # it only occurred at the start, like the forward passes of a Trainer's first step
             return "trials"
         if kind.recipe is None or kind.is_unchecked:
             return "trials"
@@ -158,7 +179,7 @@ class Advice(NamedTuple):
         return _too_few(kind) if obstacle == "rows" else obstacle
 
     def _why_shards(self, kind: Kind) -> str:
-        """Return why the shards take longer than an equal part of the time alone."""
+        """Return the key of the bottleneck that explains why the shards of N peers take more than 1/N of the unsharded time."""
         sums, team = self.sums, self.plan.teams.get(kind.number)
         excess = sums["shards"] - sums["alone"] / self.num_machines
         if sums["shards again"] > excess:
@@ -170,6 +191,7 @@ class Advice(NamedTuple):
         return "late" if team and len(team) < self.num_machines - 1 else "slower"
 
     def _why_link(self, kind: Kind) -> str:
+        """Return the key of the bottleneck that explains the communication time."""
         further_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
         num_round_trips = (ROUND_TRIPS + further_exchanges) * self.sums["steps"]
         if is_latency_bound(parts_of(self.sums)["link"], self.round_trip, num_round_trips):
@@ -180,6 +202,7 @@ class Advice(NamedTuple):
         return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
 
     def _fewer_bytes(self, kind: Kind) -> str:
+        """Return the fix for a slow all-reduce: `--compress` with its estimated speedup if that helps, and otherwise larger batches."""
         sums, saved = self.sums, self.sums["link gradients"] * (1 - kind.compressed)
         for account in {whole_account(each) for each in self.kinds if self._why_whole(each) == "gradients"}:
             saved += sums[account] * (1 - 1 / self.num_machines)
@@ -190,15 +213,17 @@ class Advice(NamedTuple):
 
 
 def min_rows(kind: Kind, min_batch_norm: int) -> int:
+    """Return the smallest number of samples that a shard of this call signature may have."""
     assert kind.recipe is not None
     return max(kind.recipe.min_rows, min_batch_norm if kind.recipe.normalizes else 1)
 
 
 def _too_few(kind: Kind) -> str:
+    """Return the key of the bottleneck for batches that are too small to shard."""
     return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"
 
 
 def _is_flat(kind: Kind) -> bool:
-    """Return whether the sharded calls have lost more time by inefficient shards than by their exchanges."""
+    """Return whether the sharded passes lost more time to inefficient small shards than to communication and overhead."""
     parts = parts_of(kind.costs.laps.shared_accounts)
     return parts["shards"] * (1 - kind.costs.efficiency) > parts["sharing"] + parts["link"]

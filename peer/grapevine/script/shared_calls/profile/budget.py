@@ -1,4 +1,7 @@
-"""The one time budget for shardability checks and for experiments with sharding. The first check of each model is exempt."""
+"""Limits the time spent on shardability checks and on experiments, which shard steps to find out whether that is faster.
+
+Both draw on one budget. The first check of each model is exempt.
+"""
 
 from __future__ import annotations
 
@@ -48,5 +51,5 @@ class TimeBudget:
 
 
 def _remainder(elapsed: float, taken: float) -> float:
-    """Return the common part of the budget, less the seconds that its other user has taken, but at least half."""
+    """Return the seconds available to checks (or experiments) after the other has used `taken`. At least half always remains."""
     return max(FRACTION * elapsed - max(taken, 0.0), FRACTION * elapsed / 2)

@@ -1,7 +1,8 @@
-"""Decides when the first process of a host passes all calls straight to the model, because sharding has not paid for a while.
+"""Decides when the first peer of a host stops intercepting forward passes, because sharding has given no speedup for a while.
 
-Seeding, timing and logging each inner module costs a fifth of a short step. But an idle process can't fast-forward through steps without
-these entries, so it will hardly catch up again. Therefore the bypass begins late, and only if that cost matters."""
+Seeding, timing and logging each submodule costs a fifth of a short step. But an idle peer needs those log entries to fast-forward, and
+will hardly catch up without them. The bypass therefore starts late, and only if the overhead is significant.
+"""
 
 from __future__ import annotations
 
@@ -12,32 +13,40 @@ from grapevine.balancing.medians import median_low
 from grapevine.script.shared_calls.profile.laps import NUM_LAPS
 from grapevine.script.shared_calls.profile.step_timer import Step
 
-#: The bypass begins after this many seconds alone, with this many times as many steps as were sharded.
+#: The bypass starts after this many seconds of training alone, once the steps alone outnumber the sharded ones by this factor.
 IDLE_SECONDS: Final = 10.0
 IDLE_FACTOR: Final = 3
-#: Grapevine's own work must have taken at least this fraction of these seconds.
+#: Grapevine's overhead must be at least this fraction of that time.
 OVERHEAD: Final = 0.02
 #: The bypass ends if the steps become this many times as long, as in a new phase of the training.
 GROWTH: Final = 2.0
 
 
 class Bypass:
-    """Changes only between steps, because a script can repeat a call of the same step with the same random numbers.
+    """Tracks whether forward passes go directly to the model.
+
+    The decision changes only between steps, because a script can repeat a forward pass within a step with the same random numbers.
 
     Attributes:
         is_allowed: False if a checkpoint or a peer on another host may need the complete log.
-        is_active: Whether the calls of the present step are bypassed.
+        is_active: Whether the forward passes of the current step bypass Grapevine.
     """
 
     def __init__(self) -> None:
         self.is_allowed = self.is_active = False
         self._recent: deque[float] = deque(maxlen=NUM_LAPS)
-        self._first_seconds = 0.0  # of a step when the bypass began
+        self._first_seconds = 0.0  # the step time when the bypass started
         self._idle_seconds = self._overhead = 0.0
-        self._balance = 0  # of steps alone against sharded ones
+        self._balance = 0  # steps alone, minus IDLE_FACTOR for each sharded step
 
     def add(self, step: Step, overhead: float, *, needs_others: bool) -> None:
-        """Record a step. overhead: the seconds of Grapevine's own work in it. needs_others: whether any peer may help soon."""
+        """Record a step, and start or end the bypass.
+
+        Args:
+            step: The timing of the step.
+            overhead: The seconds of Grapevine overhead in the step.
+            needs_others: Whether another peer may get a shard soon.
+        """
         self._recent.append(step.seconds)
         if step.way == "sharded":
             self._balance -= IDLE_FACTOR

@@ -1,7 +1,12 @@
-"""Finds out with which weights the means of the shards give the mean of a batch.
+"""Infers how to weight the means of the shards, such as their losses, to obtain the mean of the full batch.
 
-A mean over tokens looks like a mean over rows as long as no row has padding. So a trial keeps every way to count that explains the
-numbers by which the call has divided. A call is only divided while all these ways agree about its batch."""
+A model may average over samples or over non-padding tokens, and both look the same on a batch without padding. The shardability check
+therefore keeps every counting rule that explains the denominators which it observed. A forward pass is sharded only if all remaining
+rules give the same weights for its batch.
+
+In this module, `leaves` are the flattened arguments of a forward pass, and `cuts` maps the index of each batched argument to its batch
+dimension.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +22,20 @@ PADDING: Final = (-100, -1, 0)
 
 
 class Count(NamedTuple):
-    """A way to count in a row: the elements of an argument that differ from a value, from a column on. Argument -1: each row once."""
+    """A rule for how much each sample adds to the denominator of a mean, such as "the labels that are not -100".
+
+    Attributes:
+        argument: The index of the argument whose elements are counted, or -1 to count each sample once.
+        value: The padding value, which is not counted.
+        first_column: The first counted column. It is 1 for labels that the model shifts.
+    """
 
     argument: int = -1
     value: int = 0
     first_column: int = 0
 
     def of(self, leaves: Sequence[Any], cuts: Mapping[int, int]) -> Tensor:
-        """Return the count of each row [rows]."""
+        """Return the count of each sample, with shape [batch size]."""
         if self.argument < 0:
             argument, dim = next(iter(cuts.items()))
             return torch.ones(leaves[argument].shape[dim], dtype=torch.float64, device="cpu")
@@ -34,7 +45,7 @@ class Count(NamedTuple):
         return rows
 
 
-#: For each number by which a call divides, by its place among them: the ways to count that explain it.
+#: Maps the index of each denominator in a forward pass to the counting rules that explain it.
 Counts: TypeAlias = Mapping[int, frozenset[Count]]
 
 
@@ -45,9 +56,15 @@ def explain(
     denominators: Sequence[Sequence[float]],
     compared: Collection[int],
 ) -> Counts | None:
-    """Return the ways to count that fit a trial. None: there is a denominator that none explains.
+    """Return the counting rules that fit a shardability check, or None if no rule explains one of the denominators.
 
-    leaves: the arguments of the trial. split: the number of rows of its first piece. denominators: of the whole call and of both pieces."""
+    Args:
+        leaves: The flattened arguments of the check.
+        cuts: The batch dimension of each batched argument.
+        split: The number of samples in the first of the two shards.
+        denominators: The denominators observed with the full batch, the first shard and the second shard.
+        compared: Values that the model used in comparisons, and that may therefore mark padding.
+    """
     if len({len(each) for each in denominators}) > 1:
         return None
     ways = [Count()]
@@ -77,16 +94,16 @@ def explain(
 
 
 def narrow(old: Counts, new: Counts) -> Counts | None:
-    """Return the ways that fit two trials. None: there are none."""
+    """Return the counting rules that fit both checks, or None if no rule remains for one of the denominators."""
     both = {place: ways & old.get(place, ways) for place, ways in new.items()}
     return {**old, **both} if all(both.values()) else None
 
 
 def weights_of(counts: Counts, leaves: Sequence[Any], cuts: Mapping[int, int]) -> tuple[Tensor, Tensor]:
-    """Return (the weight of each row in a mean [rows], by how much the ways to count disagree about it [rows])."""
+    """Return the weight of each sample in a mean, and how much the counting rules disagree about it. Both have shape [batch size]."""
     ways = sorted(frozenset().union(*counts.values())) or [Count()]
     counted = torch.stack([way.of(leaves, cuts) for way in ways])
     weights = counted / counted.sum(1, keepdim=True).clamp(min=1)
-    # Where all rows count the same for one way, the rows that stand out for another one tell them apart.
+    # If one rule counts all samples equally, the samples that are outliers under another rule distinguish the two.
     relative = counted / counted.amax(1, keepdim=True).clamp(min=1)
     return weights[0], relative.amax(0) - relative.amin(0) + (counted.sum(1) == 0).any()

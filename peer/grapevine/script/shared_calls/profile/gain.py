@@ -1,4 +1,8 @@
-"""Measures how much sooner a script ends than on one machine, and reports that with the parts of its time."""
+"""Measures a script's speedup over a single machine, and reports it with the time breakdown and the bottleneck.
+
+No baseline is run. The single-machine time is estimated from the measured time: communication, waiting and other costs of the cluster
+are subtracted, and the time of this peer's shards is extrapolated to full batches.
+"""
 
 from __future__ import annotations
 
@@ -20,25 +24,37 @@ from grapevine.script.shared_calls.profile.step_timer import Step, StepTimer, Wa
 from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
 from grapevine.system.own_process import print_notice
 
-#: The accounts of a `Timesheet`, further seconds, and numbers of rows and steps.
+#: Running totals by name: the seconds of each `Timesheet` account, and the counters that `Gain.add` lists.
 Sums: TypeAlias = defaultdict[str, float]
 
-#: The page and the metrics show the gain since the oldest of so many marks, with so many seconds between two of them.
+#: The page and the metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
 NUM_MARKS: Final = 4
 MARK_SECONDS: Final = 10.0
-#: The costs of so many kinds of calls are reported, after each pause.
+#: The costs of at most this many call signatures are reported to the daemon, at this interval.
 MAX_KINDS: Final = 64
 COSTS_SECONDS: Final = 0.2
-#: The advice during the run comes from this many steps after the first one, or from fewer ones that take this many seconds.
+#: Advice during the run needs this many steps after the first one, or fewer steps that take this many seconds.
 NEWS_STEPS: Final = 4
 LONG_NEWS_SECONDS: Final = 20.0
-#: One machine alone would not have these parts of the time.
+#: The time categories that a run on a single machine would not have.
 OF_CLUSTER: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
 
 
 class Gain:
-    """kinds: all kinds of calls. steps: of the optimizers. loss: of the last backward pass. num_machines: the most that were connected.
-    num_local: the processes of this host. whole_calls: the seconds of the whole training calls in this step."""
+    """Collects the timings of one peer, for the leader's sharding plan, the monitoring and the final summary.
+
+    Attributes:
+        kinds: All call signatures.
+        steps: The number of optimizer steps.
+        loss: The loss of the last backward pass.
+        num_machines: The largest number of peers that were connected at once.
+        min_batch_norm: The value of `--min-batch-norm`.
+        num_local: The number of peers on this host.
+        sheet: The time breakdown.
+        timer: Compares the durations of sharded and unsharded steps.
+        bypass: Decides when forward passes are no longer intercepted.
+        whole_calls: The seconds of the replicated training forward passes in this step, per call signature.
+    """
 
     def __init__(self, slot: int) -> None:
         self.kinds: list[Kind] = []
@@ -50,20 +66,20 @@ class Gain:
         self.timer = StepTimer(TimeBudget(time.monotonic()))
         self.bypass = Bypass()
         self.whole_calls = defaultdict[Kind, float](float)
-        self._backward = 0.0  # the seconds of their backward passes
-        self._before = self.sheet.read()  # at `begin`
+        self._backward = 0.0  # the seconds of the replicated backward passes in this step
+        self._before = self.sheet.read()  # the time breakdown when `begin` was called
         self._slot = slot
         self._view = View()
-        self._round_trip = 0.0  # the last known one, because the others may have left before the summary
-        self._obstacles: dict[int, Obstacle] = {}  # the last one of each kind, also if it is shared again
+        self._round_trip = 0.0  # the last known value, because the other peers may leave before the summary
+        self._obstacles: dict[int, Obstacle] = {}  # why each signature was last replicated, even if it is sharded now
         self._sums = defaultdict[str, float](float)
-        self._at_step = self._sums.copy()  # the same up to the last step
-        self._at_timed = self._sums.copy()  # up to the last step that the timer has got
-        self._at_first = self._sums.copy()  # up to the end of the first step
+        self._at_step = self._sums.copy()  # the totals at the end of the last step
+        self._at_timed = self._sums.copy()  # the totals at the last step that was passed to the timer
+        self._at_first = self._sums.copy()  # the totals at the end of the first step
         self._open_calls: list[Kind] = []
-        self._marks = deque([self._sums.copy()], NUM_MARKS)  # earlier values of that
+        self._marks = deque([self._sums.copy()], NUM_MARKS)  # snapshots of the totals for the sliding window
         self._totals = Totals()
-        self._counted = 0.0  # the seconds since `begin` that the totals contain
+        self._counted = 0.0  # the compute seconds since `begin` that were already reported
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
         self._news_at = math.inf
@@ -72,29 +88,42 @@ class Gain:
     # measurements
 
     def begin(self) -> None:
-        """Measure from now on."""
+        """Start measuring, or restart after a fast-forward."""
         self._began_at = self._logged_at = time.monotonic()
         self.sheet.enter("script")
         self._first_step, self._before = self.steps, self.sheet.read()
         self._sums.clear()
         self._at_step, self._at_timed, self._at_first = (self._sums.copy() for _ in range(3))
         self._marks, self._counted = deque([self._sums.copy()], NUM_MARKS), 0.0
-        if self._totals.differs:  # it has copied the state of the others
+        if self._totals.differs:  # resolved, because this peer loaded the state of another one
             self.set_problem("", differs=False)
         for kind in self.kinds:
             kind.whole_seconds = 0.0
 
     def interrupt(self) -> None:
-        """Measure nothing until `begin`, because the steps of a fast-forward say nothing about the gain."""
+        """Pause the measurement until `begin`, because fast-forwarded steps do not reflect the speedup."""
         self.sheet.enter("fast_forward")
         self._began_at, self._news_at = None, self._news_at if self._news_at == math.inf else math.nan
 
     def add(self, name: str, amount: float) -> None:
+        """Increase a counter.
+
+        The main counters are:
+
+        - "all", "steps": the duration and the number of the measured steps.
+        - "alone": the estimated seconds that the fastest peer would need for the sharded passes without sharding.
+        - "own work": the portion of "alone" that this peer computed.
+        - "inefficient": the seconds lost because small shards have a lower throughput than full batches.
+        - "incomplete": the duration of the steps in which a peer was missing.
+        - "loader": the seconds spent waiting for DataLoaders.
+        - "rows", "own rows": the samples of all peers, and those that this peer computed.
+        - "work": the number of input elements of the outermost forward passes.
+        """
         self._sums[name] += amount
 
     @contextmanager
     def calling(self, kind: Kind, work: int) -> Iterator[None]:
-        """Measure a `with` block as one call of this kind."""
+        """Time a `with` block as one forward pass of this call signature, with `work` input elements."""
         began, around = time.monotonic(), self._open_calls
         if around:
             kind.outer = next((each for each in around if each.recipe is not None and each.recipe.obstacle), None)
@@ -112,32 +141,34 @@ class Gain:
                     self.add("evaluation", time.monotonic() - began)
 
     def add_sharded(self, kind: Kind) -> None:
-        """Record that a call was sharded."""
+        """Record that a forward pass was sharded. Occasional evaluations are not counted."""
         self.add("sharded calls", kind.is_in_step)
 
     @contextmanager
     def computing_again(self, rows: int) -> Iterator[None]:
-        """Record that a `with` block computes rows after their call has ended."""
+        """Time a `with` block that recomputes this many samples after their forward pass returned."""
         self.add("own rows", rows)
         with self.sheet.on("shards again"):
             yield
 
     def add_rows(self, own: int, total: int, *, is_training: bool) -> None:
+        """Record that this peer computed `own` of the `total` samples of a forward pass."""
         self.add("own rows", own)
         self.add("rows", total)
         self._totals = self._totals._replace(samples=self._totals.samples + own * is_training)
 
     def add_recomputed(self, rows: Mapping[int, int]) -> None:
-        """Record that this machine computes so many rows of each machine. Its own ones do not count."""
+        """Record the samples that this peer computes in place of other peers. `rows` maps each peer to a number of samples."""
         if others := {owner: count for owner, count in rows.items() if owner != self._slot}:
             self._totals = self._totals._replace(recomputed=Counter(self._totals.recomputed) + Counter(others))
 
     def set_problem(self, problem: str, *, differs: bool) -> None:
+        """Publish a problem in this peer's status. `differs` means that its weights, data or options don't match the other peers'."""
         self._totals = self._totals._replace(problem=problem, differs=differs)
         self.report_at_once()
 
     def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
-        """Record that this machine has computed a fraction of a call in this time."""
+        """Record that this peer computed a shard, which is `fraction` of the batch, in `seconds`."""
         speeds, costs = self._view.plan.teams.get(kind.number, {}), kind.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
         self.add("alone", seconds / fraction * relative * costs.efficiency)
@@ -145,19 +176,22 @@ class Gain:
         self.add("inefficient", seconds * (1 - costs.efficiency))
 
     def add_whole_backward(self, seconds: float) -> None:
-        """Record a backward pass without its divided calls. It counts for the whole calls of the step, by their forward passes."""
+        """Record the replicated portion of a backward pass.
+
+        The time is attributed to the step's replicated call signatures in proportion to their forward times.
+        """
         forward, self._backward = sum(self.whole_calls.values()), self._backward + seconds
         for kind, own in self.whole_calls.items() if forward else ():
             kind.costs.laps.accounts["whole"] += seconds * own / forward
             kind.costs.whole_backward = self._backward / forward
 
     def add_foreign(self, kind: Kind, work: float) -> None:
-        """Record a call of which this machine has computed nothing."""
+        """Record a forward pass that other peers computed entirely."""
         fastest = max([kind.costs.whole_rate, *self._view.plan.teams.get(kind.number, {}).values()])
         self.add("alone", work * kind.costs.factor / fastest if fastest else 0.0)
 
     def gap(self) -> float:
-        """Return the seconds since the last entry of the log."""
+        """Return the seconds since the previous log entry, and start timing the next interval."""
         before, self._logged_at = self._logged_at, time.monotonic()
         return self._logged_at - before
 
@@ -173,11 +207,12 @@ class Gain:
             self._at_step = self._sums | {name: now - self._before[name] for name, now in self.sheet.read().items()}
             if self.steps <= self._first_step + 1:
                 self._at_first = self._at_step
-            # Several optimizers can make one step.
+            # One training step can call several optimizers. Time it only once.
             if self.steps != self._at_timed["last step"] and self._sums["work"] > self._at_timed["work"]:
                 self._time_step()
 
     def _time_step(self) -> None:
+        """Pass the step that just ended to the step timer and the bypass policy."""
         step = _increase(self._at_timed, self._at_step)
         has_company = self.num_local > 1 and (self._view.plan.is_worth or step["replies with company"] > 0)
         way: Way = "sharded" if step["sharded calls"] else "replicated" if has_company else "alone"
@@ -192,10 +227,12 @@ class Gain:
         self._at_timed = self._at_step | {"last step": self.steps}
 
     def step_cost(self) -> StepCost:
+        """Return the step timings for the leader. During a bypass, they leave no budget for experiments with sharding."""
         cost = self.timer.cost(has_company=self.num_local > 1)
         return cost._replace(credit=0.0) if self.bypass.is_active else cost
 
     def see(self, view: View) -> None:
+        """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
         self._view, now = view, time.monotonic()
         self.add("replies with company", view.plan.is_worth)
         self._round_trip = view.round_trip or self._round_trip
@@ -210,7 +247,7 @@ class Gain:
             self._advise(now)
 
     def _advise(self, now: float) -> None:
-        """Print once why the speedup is poor. The first step and the checks say nothing about the later steps."""
+        """Print once why the speedup is poor. The first step and a phase dominated by checks are ignored as unrepresentative."""
         sums, self._news_at = _increase(self._at_first, self._at_step), now + COSTS_SECONDS
         if sums["all"] > (NEWS_SECONDS if sums["steps"] >= NEWS_STEPS else LONG_NEWS_SECONDS):
             limit, reason = self._limit(sums)
@@ -219,7 +256,7 @@ class Gain:
                 print_notice("; ".join(gain_sentences(self._gain(sums), self.num_machines, reason)))
 
     def report(self) -> tuple[dict[int, Cost] | None, Totals]:
-        """Return the fields `costs` and `totals` of a request."""
+        """Return the costs per call signature and the script's totals, for the daemon. The costs are None if no update is due."""
         is_new = any(
             1 < kind.costs.num_calls < FIRST_CALLS and kind.whole_seconds > COSTS_SECONDS / 10 for kind in self.kinds
         )
@@ -255,13 +292,14 @@ class Gain:
         return costs, self._totals
 
     def _recent(self) -> Sums:
-        """Return the increase of the sums in the last half minute, or in the last steps if these are long."""
+        """Return the increase of the totals over about the last 30 seconds, or over the last few steps if these take longer."""
         now = self._at_step.copy()
         if now["all"] >= self._marks[-1]["all"] + MARK_SECONDS:
             self._marks.append(now)
         return _increase(self._marks[0], now)
 
     def report_at_once(self) -> None:
+        """Make the next `report` return fresh values, regardless of the reporting interval."""
         self._reported_at = -math.inf
 
     def min_rows(self, kind: Kind) -> int:
@@ -271,7 +309,7 @@ class Gain:
 
     @property
     def gain(self) -> float:
-        """The time that the fastest machine would have needed alone from the first step to the last, divided by the time together."""
+        """The speedup from the first step to the last: the estimated time of the fastest peer alone, divided by the measured time."""
         return self._gain(self._at_step)
 
     def _gain(self, sums: Sums) -> float:
@@ -280,7 +318,7 @@ class Gain:
 
     @property
     def saved_seconds(self) -> float | None:
-        """How much sooner than alone the script is here, counted from its first step. None without others, or after a fast-forward."""
+        """The seconds saved so far compared with a single machine. None without other peers, or after a fast-forward."""
         accounts = self.sheet.read()
         if self._began_at is None or accounts["fast_forward"] or self.num_machines == 1:
             return None
@@ -290,11 +328,11 @@ class Gain:
         return (self._gain(sums) - 1) * sums["all"] - self._before["start waiting"] - earlier["trials"]
 
     def reason(self) -> str:
-        """Return the largest cause of a poor gain, and its cure. Empty if the gain is good."""
+        """Return a message with the bottleneck and its fix, or an empty string if the speedup is good."""
         return self._limit(self._at_step)[1]
 
     def _limit(self, sums: Sums) -> tuple[str, str]:
-        """Return (the key in CURES, the sentence) for `reason`."""
+        """Return the bottleneck's key in `CURES` and its message, or two empty strings if the speedup is good."""
         if not is_poor(self._gain(sums), self.num_machines) or not sums["all"] or not self.kinds:
             return "", ""
         if sums["incomplete"] > (1 - GOOD) * sums["all"]:
@@ -313,7 +351,7 @@ class Gain:
         ).limit()
 
     def summary(self) -> Iterator[str]:
-        """Yield the sentences for the end of the script."""
+        """Yield the messages that are printed when the script ends."""
         sums = self._at_step
         num_steps = self.steps - self._first_step
         before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
@@ -323,7 +361,11 @@ class Gain:
         yield describe(parts_of(self.sheet.read()))
 
     def _steps_sentence(self, num_steps: int) -> str:
-        """Samples of unlike modules are no measure of work. So if some are sharded and most work is replicated, this counts time."""
+        """Return the message with the number of steps and this peer's share of the work.
+
+        The share is normally counted in samples. But samples of different modules are not comparable, so it is counted in compute
+        time if some modules were sharded while most of the work was replicated.
+        """
         sums = self._at_step
         replicated = sum(sums[whole_account(kind)] for kind in self.kinds if not kind.costs.num_shared)
         if not 0 < sums["alone"] < replicated:
@@ -339,10 +381,10 @@ def _increase(before: Sums, after: Sums) -> Sums:
 
 
 def _alone(sums: Sums) -> float:
-    """Return how long the fastest machine would have needed alone."""
+    """Estimate how many seconds the fastest peer would have needed alone."""
     parts = parts_of(sums)
     alone = sums["all"] - sum(parts[name] for name in OF_CLUSTER) + sums["alone"]
-    alone -= sums["uploading"] - sums["sharing upload"]  # the parts lack the first upload of a sum
-    # Alone, the host launches a step while the device is still in the backward pass.
+    alone -= sums["uploading"] - sums["sharing upload"]  # the categories omit an all-reduce's first upload
+    # On a single machine, the CPU launches the optimizer step while the device still runs the backward pass.
     alone -= min(sums["launching"], sums["alone"] / 2)
     return max(alone, 0.0)

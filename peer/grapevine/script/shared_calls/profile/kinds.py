@@ -1,4 +1,8 @@
-"""A kind of call is a module with similar arguments. This module keeps what is known of each: its recipe and its costs."""
+"""Call signatures, with their shardability and their measured costs.
+
+A call signature groups the forward passes of one module that have similar arguments. The default engine decides per signature whether
+to shard or to replicate. "Work" is the number of input elements of a forward pass, and a "rate" is work per second.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +18,34 @@ from grapevine.script.shared_calls.profile.laps import Laps
 from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, MIXES, ONE_ROW, UNCHECKED, Recipe
 from grapevine.script.shared_calls.tensors.inventory import ReusableInventory
 
-#: Rates are those of so many last calls.
+#: Rates are computed from this many recent forward passes.
 NUM_RATES: Final = 7
-#: The first call is slow, so it only counts if it takes so many seconds.
+#: The first forward pass includes warm-up, so it counts as a measurement only if it takes longer than this.
 LONG_SECONDS: Final = 0.02
-#: A machine without shards counts as twice as fast after so many seconds, so that it is measured again.
+#: The assumed rate of a peer doubles after each such period without a shard, so that it gets a shard and is measured again.
 DOUBT_SECONDS: Final = 30.0
 
 
 class Costs:
-    """What the calls of a kind take. Its numbers are sums over all calls so far.
+    """The measured compute time and communication volume of one call signature on this peer.
 
-    rows, work: of the largest recent call. trained_bytes: of the gradient. forward, backward: seconds of this machine's shards.
-    max_rows: as in `Cost`. whole_backward: the time of the last backward pass of whole calls, in forward passes.
-    efficiency: the rate of shards as a fraction of that of whole calls."""
+    Attributes:
+        rows: The batch size of the largest recent forward pass.
+        work: The number of input elements of that forward pass.
+        trained_bytes: The size of the module's gradients.
+        num_calls: The number of forward passes so far.
+        num_shared: How many of them were sharded.
+        max_rows: How many samples fit into the device's memory, or 0 if it never ran out of memory.
+        num_sums: The number of all-reduces so far.
+        num_exchanges: The number of other exchanges so far.
+        result_bytes: The total size of the exchanged outputs.
+        gradient_bytes: The total size of the all-reduced gradients.
+        forward: The total seconds of this peer's sharded forward passes.
+        backward: The total seconds of this peer's sharded backward passes.
+        laps: Compares sharded and replicated passes, including communication.
+        whole_backward: The duration of the last replicated backward pass, as a multiple of its forward pass.
+        efficiency: The throughput on shards, as a fraction of the throughput on full batches.
+    """
 
     def __init__(self) -> None:
         self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = self.max_rows = 0
@@ -42,10 +60,12 @@ class Costs:
         self._is_measured = False
 
     def add_call(self, rows: int, work: int) -> None:
+        """Track the size of the largest recent forward pass."""
         if work >= self.work or not self.num_calls % NUM_RATES:
             self.rows, self.work = rows, work
 
     def add_whole(self, work: float, seconds: float) -> None:
+        """Record the duration of a replicated forward pass. Several in a row discard the outdated shard rates."""
         self._whole.append(work / max(seconds, 1e-7))
         self._is_measured = len(self._whole) > 1 or seconds > LONG_SECONDS
         self._num_whole += 1
@@ -53,6 +73,7 @@ class Costs:
             self._shards.clear()
 
     def add_shard(self, work: float, seconds: float) -> None:
+        """Record the duration of a forward pass on this peer's shard."""
         if time.monotonic() > self._shard_at + DOUBT_SECONDS:
             self._shards.clear()
         self._shards.append(work / max(seconds, 1e-7))
@@ -63,23 +84,27 @@ class Costs:
 
     @property
     def whole_rate(self) -> float:
+        """The best recent rate on full batches, or 0 if it is unknown."""
         return max(self._whole) if self._is_measured else 0.0
 
     @property
     def shard_rate(self) -> float:
-        """The first shard does not count, because a new shape is slow at first."""
+        """The median recent rate on shards. It is 0 until three are measured, because a new input shape is slow at first."""
         if len(self._shards) < 3:
             return 0.0
         return median(self._shards) * 2 ** min((time.monotonic() - self._shard_at) // DOUBT_SECONDS, 10)
 
     @property
     def factor(self) -> float:
-        """The time of both passes, in forward passes."""
+        """The duration of forward plus backward pass, as a multiple of the forward pass."""
         return 1 + (self.backward / self.forward if self.backward and self.forward else self.whole_backward)
 
     @property
     def seconds(self) -> float:
-        """The time of both passes of a whole call; 0: unknown. The first ones are slow, so they count as efficient as a shard."""
+        """The duration of a replicated forward plus backward pass, or 0 if it is unknown.
+
+        The first passes include warm-up. Until later ones are measured, a full batch is assumed to be at least as efficient as a shard.
+        """
         whole = self.laps.paces["whole"] or (self.whole_rate and self.factor / self.whole_rate)
         if self.laps.is_warm:
             return self.work * whole
@@ -87,7 +112,7 @@ class Costs:
         return self.work * min(filter(None, paces), default=0.0)
 
     def _obstacle(self, result_bytes: float) -> Obstacle:
-        """Return what has cost the shared calls the most time."""
+        """Return the bottleneck that cost the sharded passes the most time."""
         accounts, lost = self.laps.shared_accounts, defaultdict[Obstacle, float](float)
         lost["short"], lost["waiting"] = (
             accounts["sharing"] + accounts["shards"] * (1 - self.efficiency),
@@ -99,7 +124,12 @@ class Costs:
         return max(lost, key=lost.__getitem__)
 
     def report(self, min_rows: int, steps: int) -> Cost:
-        """steps: how many the optimizers have made since the first call. Until it is measured, each one counts as one all-reduce."""
+        """Return the average costs per forward pass, from which the leader makes the sharding plan.
+
+        Args:
+            min_rows: The smallest allowed shard size.
+            steps: The optimizer steps since the first forward pass. One all-reduce per step is assumed until one is measured.
+        """
         if count := self.num_shared:
             exchanges, results, gradients = (
                 (self.num_exchanges + self.num_sums) / count,
@@ -128,12 +158,24 @@ class Costs:
 
 
 class Kind:
-    """number: identifies it on all machines. label: names it for the user. recipe: None before the first trial. due: the number of the call
-    with the first trial, or with the next one after an obstacle. doubts: they cause the trials of divided calls. is_whole: whether its
-    backward pass needs all rows on each machine. whole_seconds: the time of its whole calls. untried_step: that of the first divided call
-    since the last trial. draws: as in its first recipe with a form, on which all machines agree.
-    is_first: whether it is the first kind of its module, or the first that trains.
-    unchecked_seconds: the duration of a forward pass before the first check."""
+    """The state of one call signature: the forward passes of one module with similar arguments.
+
+    Attributes:
+        number: Identifies the signature on all peers.
+        label: Its name in messages.
+        first_step: The first step in which it occurred.
+        last_step: The most recent step in which it occurred.
+        costs: Its measured costs.
+        recipe: How to shard it, or why that is impossible. None before the first shardability check.
+        due: The number of the forward pass that gets the first check, or the next one after a failure.
+        is_first: Whether it is the first signature of its module, or the first one that trains.
+        unchecked_seconds: The duration of a forward pass before the first check.
+        doubts: Schedules additional checks while it is sharded.
+        untried_step: The step of the first sharded forward pass since the last check.
+        draws: Whether it uses random numbers. The first check that finds the output structure sets this, so all peers agree on it.
+        is_whole: Whether it must be replicated because its backward pass needs all samples on every peer.
+        whole_seconds: The total time of its replicated passes.
+    """
 
     def __init__(self, number: int, label: str, first_step: int) -> None:
         self.number = number
@@ -147,18 +189,18 @@ class Kind:
         self.doubts = Doubts()
         self.untried_step: int | None = None
         self.draws: bool | None = None
-        self._pause = 1  # in calls, after the next obstacle
-        self.inventory: ReusableInventory | None = None  # during a fast-forward
-        self.was_tried_on_zeros = False  # in a fast-forward
+        self._pause = 1  # forward passes between the next failed check and its retry
+        self.inventory: ReusableInventory | None = None  # cached during a fast-forward
+        self.was_tried_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
         self.is_whole = False
         self.whole_seconds = 0.0
-        self.outer: Kind | None = None  # the outermost module around it that can't be sharded
-        self.is_in_step = False  # as in `Cost`
-        self._num_steps = 0  # with such a call
+        self.outer: Kind | None = None  # the outermost enclosing module that can't be sharded
+        self.is_in_step = False  # whether it trains or occurs in most steps, unlike an occasional evaluation
+        self._num_steps = 0  # the steps in which it occurred
         self.compressed = 1.0  # the fraction of its gradient's bytes that would remain if the user added --compress
 
     def add_call(self, rows: int, work: int, step: int, *, is_training: bool) -> None:
-        """Record that a call begins. Without training, it ends the lap of the call before."""
+        """Record the start of a forward pass. A new step or an evaluation pass ends the previous timing interval."""
         if step != self.last_step or not is_training:
             self.costs.laps.end()
         self.costs.add_call(rows, work)
@@ -171,14 +213,17 @@ class Kind:
         return self.recipe is None or self.recipe.obstacle == UNCHECKED
 
     def postpone(self) -> None:
-        """Replicate the next calls without the check that is due. The pauses grow, because each request costs a round trip."""
+        """Postpone the check that is due, and replicate until then. The delay grows, because each request costs a round trip."""
         count = self.costs.num_calls
         self.due = count + 1 + count // 8 if self.is_unchecked else 2 * count
         self.recipe = self.recipe or Recipe(UNCHECKED)
 
     def learn(self, recipe: Recipe) -> None:
-        """Record the result of a trial. An obstacle that can vanish, such as the filling of a cache, is tried again at growing intervals.
-        Samples that have depended on each other once can do so again, unseen."""
+        """Record the result of a shardability check.
+
+        A failure that may be temporary, such as a cache being filled, is rechecked at growing intervals. A dependency between samples
+        is final, because it could recur unnoticed.
+        """
         self.recipe, self.due = recipe, math.inf
         if recipe.obstacle not in ("", MIXES, ONE_ROW, ARGUMENTS):
             self.due, self._pause = self.costs.num_calls + self._pause, 4 * self._pause
@@ -186,7 +231,7 @@ class Kind:
             self.draws = recipe.draws
 
     def refuse(self, obstacle: str) -> None:
-        """Divide no call until the next trial, because a shard has contradicted the last one."""
+        """Stop sharding until the next check, because a shard contradicted the result of the last one."""
         assert self.recipe is not None
         if not self.recipe.obstacle:
             self.learn(self.recipe.refused(obstacle))

@@ -1,5 +1,8 @@
-"""The stopwatch that compares shared calls with whole ones. A lap is all that a kind of call takes in one step, with its backward passes,
-exchanges and waits. In an evaluation, it is one call."""
+"""Times the sharded and the replicated passes of a call signature, so that the leader can choose the faster mode.
+
+One timing interval covers all that the signature costs in one training step: forward and backward passes, communication and waiting.
+During evaluation, each forward pass is its own interval.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +11,25 @@ from typing import Final, Literal, TypeAlias, get_args
 
 from grapevine.protocols.shared_calls.retries import SHARED_LAPS, WHOLE_LAPS
 
-#: A time is the median of at most so many last laps.
+#: A timing is the median of at most this many recent intervals.
 NUM_LAPS: Final = 9
 
-#: A lap with several ways counts for the first one.
-#: "logged": this machine has computed no rows of a shared call. "skipped": it has fast-forwarded through a whole one.
+#: How a forward pass ran. "shared": sharded. "logged": sharded among other peers only. "skipped": replicated, but this peer
+#: fast-forwarded through it. "whole": replicated. An interval with several modes counts for the one that is listed first.
 Way: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
 
 
 class Laps:
-    """accounts: the seconds of the present lap, as in `Timesheet`. shared_accounts: those of all shared laps that have counted.
-    paces: the seconds for a unit of work; 0: unknown. count, num_shared: as `num_laps` and `num_shared` in `Cost`.
-    is_warm: whether whole laps have been measured after shared ones."""
+    """Times the forward and backward passes of one call signature, separately for each mode.
+
+    Attributes:
+        accounts: The seconds of the current interval, per `Timesheet` account.
+        shared_accounts: The seconds of all measured sharded intervals, per account.
+        paces: The seconds per input element in each mode, or 0 if they are unknown.
+        count: The number of completed intervals.
+        num_shared: How many of them were sharded.
+        is_warm: Whether replicated intervals were measured after sharded ones, and so without warm-up effects.
+    """
 
     def __init__(self) -> None:
         self.accounts, self.shared_accounts = defaultdict[str, float](float), defaultdict[str, float](float)
@@ -27,19 +37,20 @@ class Laps:
         self.count = self.num_shared = 0
         self.is_warm = False
         self._work = defaultdict[Way, float](float)
-        self._way: Way | None = None  # of the last lap
-        self._measured: Way | None = None  # of the last one that has counted
-        self._run: deque[float] = deque(maxlen=NUM_LAPS)  # the paces since that has changed
+        self._way: Way | None = None  # the mode of the last interval
+        self._measured: Way | None = None  # the mode of the last measured interval
+        self._run: deque[float] = deque(maxlen=NUM_LAPS)  # seconds per input element in that mode
 
     def add(self, way: Way, work: float) -> None:
+        """Add a forward pass with `work` input elements to the current interval."""
         self._work[way] += work
 
     def skip(self) -> None:
-        """Leave the present lap out of the measurement."""
+        """Exclude the current interval from the measurement."""
         self._work.clear()
 
     def end(self) -> None:
-        """End the present lap. The first one of another way does not count, because new shapes are slow and machines catch up."""
+        """End the current interval. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         if self._work:
             way: Way = min(self._work, key=get_args(Way).index)
             self.count, self.num_shared = self.count + 1, self.num_shared + (way in ("shared", "logged"))
@@ -50,7 +61,8 @@ class Laps:
         self.accounts.clear()
 
     def _measure(self, way: Way) -> None:
-        for other in ("trials", "script", "optimizer"):  # a call can wait for the earlier work of its device
+        """Update the median of this mode with the current interval."""
+        for other in ("trials", "script", "optimizer"):  # a forward pass can wait for earlier work on its device
             self.accounts.pop(other, None)
         if way != self._measured:
             self._measured = way

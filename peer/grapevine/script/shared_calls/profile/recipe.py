@@ -1,4 +1,7 @@
-"""What trials have shown about a kind of call."""
+"""The result of a shardability check: how to shard a forward pass and merge its outputs, or why it can't be sharded.
+
+The reason why a forward pass can't be sharded is called an obstacle. The constants below are the obstacles that users see.
+"""
 
 from __future__ import annotations
 
@@ -20,30 +23,43 @@ SCRIPTED: Final = "it contains TorchScript, whose state the shardability check c
 MEANS: Final = "it computes a mean with unknown sample weights"
 SHAPES: Final = "the dimensions of its outputs depend on the batch size"
 UNCHECKED: Final = "its shardability check would exceed the time budget"
-#: With these obstacles, no machine may leave the call out.
+#: With these obstacles, every peer must run the forward pass itself, and can't take its outputs from the log.
 IMPURE: Final = (KEEPS, HOOKS, RESULTS)
 
-#: The dimension in which the results of the shards are concatenated, or how they are combined.
+#: How one output of the shards is merged: concatenated along this dimension, identical on all shards, summed, or averaged.
 Join: TypeAlias = int | Literal["same", "sum", "mean"]
 
 
 class Contradicted(Exception):
-    """A trial or a shard has shown that the call can't be divided. Its argument is the obstacle."""
+    """Raised when a check or a shard shows that a forward pass can't be sharded. Its argument is the obstacle."""
 
 
 def raising(error: Exception) -> str:
-    """Return the obstacle for an exception in a trial or a shard."""
+    """Return the obstacle for an exception that the model raised in a check or on a shard."""
     return f"a shard of its batch raises {type(error).__name__} ({textwrap.shorten(str(error), 160)})"
 
 
 class Recipe(NamedTuple):
-    """obstacle: why the call can't be divided; empty if it can. form: of its results; None unless it does nothing but compute them.
-    draws: whether it draws random numbers. normalizes: whether it uses the statistics of its batch. cuts: the dimension of the rows of each
-    argument that has one. min_rows: of a shard. num_rows: of the batch in the trial; 0: it has found no joins.
-    fills: whether it writes its results into the dict that is its first argument, and returns that. on_host: the numbers of the
-    results that are on the CPU although the module is not. Other machines can have other devices.
-    depends: the results on which each result depends. twins: for a result that is an earlier one again, the number of that.
-    counters: the names of the numbers outside the module that the call changes."""
+    """Describes how to shard the forward passes of one call signature.
+
+    Arguments and outputs are identified by their index after flattening.
+
+    Attributes:
+        obstacle: Why the forward pass can't be sharded. Empty if it can.
+        form: The structure of the outputs. None unless the forward pass is known to be free of side effects.
+        draws: Whether it uses random numbers.
+        normalizes: Whether it uses batch statistics, as BatchNorm does.
+        cuts: The batch dimension of each argument that has one.
+        joins: How each output is merged.
+        counts: The rules for weighting the shards in outputs that are means.
+        min_rows: The smallest allowed shard size.
+        num_rows: The batch size in the check, or 0 if the check found no merge rules.
+        fills: Whether the model writes its outputs into the dict that is its first argument, and returns that dict.
+        on_host: The outputs that are on the CPU although the module is not. Devices are not stored, because they vary between peers.
+        depends: For each output, the other outputs on which it depends.
+        twins: For each output that repeats an earlier one, the index of that one.
+        counters: The names of the numeric variables outside the module that the forward pass changes.
+    """
 
     obstacle: str
     form: Form | None = None
@@ -61,9 +77,11 @@ class Recipe(NamedTuple):
     counters: frozenset[str] = frozenset()
 
     def refused(self, obstacle: str) -> Recipe:
+        """Return a copy that forbids sharding for this reason."""
         return self._replace(obstacle=obstacle, form=None if obstacle in IMPURE else self.form)
 
     def divides_like(self, other: Recipe | None) -> bool:
+        """Return whether both allow sharding, and split the arguments and merge the outputs in the same way."""
         if other is None or self.form is None or other.form is None or self.obstacle or other.obstacle:
             return False
         is_same = (self.cuts, self.joins, self.normalizes) == (other.cuts, other.joins, other.normalizes)

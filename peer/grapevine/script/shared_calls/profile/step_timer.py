@@ -1,4 +1,4 @@
-"""Times whole steps, sharded and replicated, and charges the time that sharding loses to the budget."""
+"""Times complete training steps, sharded and unsharded, and charges any time that sharding loses to the time budget."""
 
 from __future__ import annotations
 
@@ -13,32 +13,33 @@ from grapevine.protocols.shared_calls.retries import SHARED_LAPS, WHOLE_LAPS
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.laps import NUM_LAPS
 
-#: The processes of a host slow each other down. Until that is measured, a step alone counts as this fraction of a replicated one.
+#: Peers on one host slow each other down. Until it is measured, a step alone is assumed to take this fraction of a replicated one.
 CONTENTION: Final = 0.85
-#: A process that would get more threads alone tries that after this many steps, as soon as the budget covers a few more.
+#: A peer that would get more threads alone tries that after THREADS_STEP steps, once the budget covers THREADS_COST more steps.
 THREADS_STEP: Final = 32
 THREADS_COST: Final = 6
 #: A step is not measured if checks take more than this fraction of it.
 CHECKS: Final = 0.1
 #: This many unsharded steps must be measured before they can outweigh the estimate, so that one slow step changes nothing.
 WARM_STEPS: Final = 3
-#: The speedup is corrected by a measurement of at least this many steps.
+#: The speedup estimate is corrected only after this many steps alone were measured.
 RELIABLE_STEPS: Final = 5
 
-#: "replicated": other processes of this host have computed the same step. "alone": they were idle, or there are none.
+#: "replicated": other peers on this host computed the same step. "alone": they were idle, or there are none.
 Way: TypeAlias = Literal["sharded", "replicated", "alone"]
 
 
 class Step(NamedTuple):
-    """One step.
+    """The timing of one training step.
 
     Attributes:
-        seconds: Its duration, including everything that the script has done since the step before.
-        estimate: Its calculated duration on the fastest peer alone.
-        work: The number of input elements of its outermost calls.
+        way: Whether the step was sharded, replicated or computed alone.
+        seconds: Its duration, including everything that the script did since the previous step.
+        estimate: Its estimated duration on the fastest peer alone.
+        work: The number of input elements of its outermost forward passes.
         checks: The seconds of its shardability checks.
-        is_unusual: Whether it contains calls that most steps do not have.
-        evaluation: The seconds of those among them that can be sharded.
+        is_unusual: Whether it contains forward passes that most steps do not have, such as an evaluation.
+        evaluation: The seconds of those unusual forward passes that can be sharded.
     """
 
     way: Way
@@ -51,7 +52,7 @@ class Step(NamedTuple):
 
 
 class _Pace(NamedTuple):
-    """The medians of `Step.seconds` and `Step.estimate` for a unit of work."""
+    """The medians of `Step.seconds` and `Step.estimate` per input element, over `num_steps` steps."""
 
     seconds: float
     estimate: float
@@ -59,25 +60,25 @@ class _Pace(NamedTuple):
 
 
 class StepTimer:
-    """Measures the fields of `StepCost`.
+    """Compares sharded with unsharded steps, so that the leader can decide whether sharding is faster overall.
 
     Attributes:
         budget: The time budget for checks and experiments.
-        thread_ratio: This process gets this many times as many threads while the others of its host are idle.
+        thread_ratio: The factor by which this peer's thread count grows while the other peers on its host are idle.
     """
 
     def __init__(self, budget: TimeBudget) -> None:
         self.budget = budget
         self.thread_ratio = 1.0
         self._paces: dict[Way, _Pace] = {}
-        self._run: deque[Step] = deque(maxlen=NUM_LAPS)  # the last measured steps, all of one way
-        self._way: Way | None = None  # of the last step
+        self._run: deque[Step] = deque(maxlen=NUM_LAPS)  # the last measured steps, all in the same mode
+        self._way: Way | None = None  # the mode of the last step
         self._is_warm = False  # whether unsharded steps were measured after sharded ones
         self._num_steps = self._num_sharded = 0
         self._elapsed = self._evaluation = 0.0
 
     def add(self, step: Step) -> None:
-        """Record a step. The first one of another way is not measured, because new shapes are slow and peers catch up."""
+        """Record a step. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         self._num_steps += 1
         self._num_sharded += step.way == "sharded"
         self._elapsed += step.seconds
@@ -93,6 +94,7 @@ class StepTimer:
             self.budget.lose(self._elapsed, step.seconds - step.checks - pace * step.work)
 
     def _measure(self, step: Step) -> None:
+        """Update the medians of the step's mode."""
         if self._run and self._run[-1].way != step.way:
             self._run.clear()
         self._run.append(step)
@@ -108,20 +110,20 @@ class StepTimer:
             self._paces.pop("replicated", None)
 
     def _unsharded_pace(self) -> float:
-        """Return the seconds for a unit of work without sharding, or 0. The first steps are slow, so the estimate limits them."""
+        """Return the seconds per input element without sharding, or 0. The estimate caps the slow measurements during warm-up."""
         paces = [pace.seconds for way, pace in self._paces.items() if way != "sharded"]
         if not self._is_warm and "sharded" in self._paces:
             paces.append(self._paces["sharded"].estimate)
         return min(paces, default=0.0)
 
     def cost(self, *, has_company: bool) -> StepCost:
-        """Return the measurements. has_company: whether this host has other processes."""
+        """Return the step timings for the leader. `has_company` is whether this host runs other peers."""
         work = self._run[-1].work if self._run else 0.0
         replicated = work * self._unsharded_pace()
         sharded = work * self._paces["sharded"].seconds if "sharded" in self._paces else 0.0
         evaluation = self.evaluation_share
         credit = self.budget.credit(self._elapsed)
-        # If this hope is wrong, the other processes are idle for a few steps, which measure the true duration.
+        # Be optimistic about training alone. If that is wrong, the other peers are idle for a few steps, which measure the true time.
         if has_company and "alone" not in self._paces and evaluation < EVALUATION_SHARE:
             can_try_threads = self._num_steps >= THREADS_STEP and credit >= THREADS_COST * (sharded or math.inf)
             replicated *= CONTENTION / (self.thread_ratio if can_try_threads else 1)
@@ -134,7 +136,7 @@ class StepTimer:
 
     @property
     def overestimate(self) -> float:
-        """By how many seconds `Step.estimate` of a sharded step exceeds that of a step alone, for a unit of work."""
+        """The seconds per input element by which `Step.estimate` of a sharded step exceeds that of a step alone."""
         sharded, alone = self._paces.get("sharded"), self._paces.get("alone")
         if sharded is None or alone is None or alone.num_steps < RELIABLE_STEPS:
             return 0.0

@@ -1,4 +1,4 @@
-"""Assigns each moment of a script to exactly one account, so that the parts of the time add up. It never waits for a device."""
+"""The time breakdown of a script. It measures wall-clock time, and never synchronizes with a device."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from grapevine.members.script_status import TIME_PARTS
 
 
 class Timesheet:
-    """An account is a key of TIME_PARTS, which a space and a detail may follow, as in "link gradients"."""
+    """Attributes every moment of a script to exactly one account, so that the accounts sum to its run time.
+
+    An account is a category from `TIME_PARTS`, optionally followed by a space and a detail, such as "link gradients".
+    """
 
     def __init__(self) -> None:
         self._seconds = defaultdict[str, float](float)
@@ -21,21 +24,22 @@ class Timesheet:
         self._queued = "script", 0.0
 
     def backdate(self, began_at: float) -> None:
-        """Count the time since the beginning of the command as its start."""
+        """Count the time between the launch of the command and the creation of this object as startup."""
         self._seconds["start"] += max(self._at - began_at, 0.0)
 
     @property
     def phase(self) -> str:
-        """The account outside of all blocks. "fast_forward" also gets the time inside them."""
+        """The account that is charged outside all `on` blocks. The phase "fast_forward" is also charged inside them."""
         return self._open[0]
 
     def enter(self, phase: str) -> None:
+        """Switch to another phase."""
         self._book()
         self._open[0] = phase
 
     @contextmanager
     def on(self, account: str) -> Iterator[None]:
-        """Count a `with` block for this account, except for the blocks inside it."""
+        """Charge the time of a `with` block to this account, excluding nested `on` blocks."""
         self._book()
         self._open.append(account)
         try:
@@ -46,7 +50,7 @@ class Timesheet:
 
     @contextmanager
     def also_in(self, lap: defaultdict[str, float]) -> Iterator[None]:
-        """Add the seconds of a `with` block to these accounts too, except for such blocks inside it."""
+        """Also record the breakdown of a `with` block in the given dict, excluding nested `also_in` blocks."""
         self._book()
         outer, self._lap = self._lap, lap
         try:
@@ -56,23 +60,24 @@ class Timesheet:
             self._lap = outer
 
     def divert(self, account: str, seconds: float) -> None:
-        """Count so many of the seconds since the last call of a method for another account."""
+        """Charge up to this many of the seconds that are not yet attributed to `account` instead of the current account."""
         if self.phase != "fast_forward":
             seconds = min(max(seconds, 0.0), time.monotonic() - self._at)
             self._add(account, seconds)
             self._at += seconds
 
     def queue(self, account: str, seconds: float) -> None:
-        """Count the script's next seconds for this account, because the device still works for it."""
+        """Charge the next seconds of script or optimizer time to this account, because the device is still running its kernels."""
         self._book()
         self._queued = account, max(seconds, 0.0)
 
     def read(self) -> defaultdict[str, float]:
-        """Return the seconds of each account up to now. They never fall."""
+        """Return the seconds of each account so far. They never decrease."""
         self._book()
         return self._seconds.copy()
 
     def _book(self) -> None:
+        """Charge the time since the last update to the current account."""
         account = self.phase if self.phase == "fast_forward" else self._open[-1]
         now, (owner, queued) = time.monotonic(), self._queued
         seconds, self._at = max(now - self._at, 0.0), now
@@ -89,7 +94,7 @@ class Timesheet:
 
 
 def parts_of(accounts: Mapping[str, float]) -> dict[str, float]:
-    """Return the seconds of each of TIME_PARTS. Names that are no accounts are ignored."""
+    """Return the total seconds of each category in `TIME_PARTS`. Keys that are not accounts are ignored."""
     parts = dict.fromkeys(TIME_PARTS, 0.0)
     for account, seconds in accounts.items():
         if (part := account.partition(" ")[0]) in parts:
@@ -98,7 +103,7 @@ def parts_of(accounts: Mapping[str, float]) -> dict[str, float]:
 
 
 def describe(parts: Mapping[str, float]) -> str:
-    """Return a sentence with the parts, the largest first. They are rounded so that they add up."""
+    """Format the time breakdown, largest category first. The rounded values sum to the rounded total."""
     texts, total = [], 0.0
     for part in sorted(parts, key=lambda part: -parts[part]):
         before, total = total, total + parts[part]

@@ -1,1 +1,1 @@
-"""Gives a late, restarted or drifting machine the state of the others. Begin to read at fast_forward.py."""
+"""Fault tolerance: brings a late, restarted or drifting peer to the training state of the others. Start with fast_forward.py."""

@@ -1,4 +1,11 @@
-"""The end of a fast-forward: one machine saves its state after a step, and the other one loads it after the same step."""
+"""Transfers the training state that ends a fast-forward.
+
+A peer that joins late, falls behind or resumes from a checkpoint fast-forwards: it runs the script, but takes the model's outputs from
+the replicated log instead of computing them, so its weights are stale. An up-to-date peer saves its state after some step. The
+fast-forwarding peer loads that state when it reaches the same step, and then trains normally.
+
+A "final state" is one that a peer saved after its script ended.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +37,7 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import version_of
 
-#: The script may use a call after the state is loaded, if at most so many training calls lie in between.
+#: The script may still use a forward pass after the state is loaded, if at most this many training forward passes lie in between.
 NEAR_CALLS: Final = 16
 UNFIT: Final = "the training state received from another peer does not match this script"
 PREMATURE: Final = (
@@ -46,7 +53,7 @@ T = TypeVar("T")
 
 
 class Used(Generic[T]):
-    """Objects in the order of their first use, without keeping them alive."""
+    """Holds weak references to objects, in the order of their first use."""
 
     def __init__(self) -> None:
         self._all: list[weakref.ref[Any]] = []
@@ -63,6 +70,7 @@ class Used(Generic[T]):
         self._by_id = {key: each for key, each in self._by_id.items() if each() is not None}
 
     def all(self) -> list[T | None]:
+        """Return all registered objects, with None in place of each deleted one."""
         return [each() for each in self._all]
 
     def alive(self) -> list[T]:
@@ -70,9 +78,20 @@ class Used(Generic[T]):
 
 
 class FastForward:
-    """has_all_weights: whether the last state that this machine has loaded has replaced all its weights. describe: returns the
-    digests of the script's files, and further values for a checkpoint. on_checkpoint, on_resume: get these values at the first step
-    towards a checkpoint, and after it is loaded. accepts_changes: `--resume-changed`. before_load: called before a state is loaded."""
+    """Saves the training state for other peers and for checkpoints, and loads one when this peer fast-forwards.
+
+    Attributes:
+        describe: Returns the digests of the script's files, and additional values to store in a checkpoint.
+        on_checkpoint: Called with those values at the first step of a fast-forward to a checkpoint.
+        on_resume: Called with those values after the checkpoint is loaded.
+        before_load: Called before a state is loaded.
+        accepts_changes: Whether `--resume-changed` is set.
+        optimizers: The optimizers that the script has used.
+        modules: The modules that the script has used.
+        scalers: The gradient scalers that the script has used.
+        has_all_weights: Whether the last loaded state replaced all weights of this peer.
+        reads: Logs and replays the values that the script reads from tensors.
+    """
 
     def __init__(self, exchanges: Exchanges) -> None:
         self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
@@ -86,12 +105,12 @@ class FastForward:
         exchanges.before_event.append(self.reads.flush)
         self._exchanges = exchanges
         self._variables: Variables | None = None
-        self._follows_end = False  # whether the last step has loaded a final state, which has no variables
-        self._state: dict[str, Any] | None = None  # of another machine
-        self._final: dict[str, Any] | None = None  # a final state that was loaded, until the script trains on
-        self._versions = 0  # of the trained parameters after the last step
-        self._held: object = None  # what another machine may need after the script has dropped it
-        self._first_settings: list[float] | None = None  # of the first step
+        self._follows_end = False  # whether the last step loaded a final state, which lacks the script's variables
+        self._state: dict[str, Any] | None = None  # received, but not loaded yet
+        self._final: dict[str, Any] | None = None  # a loaded final state, kept until the script continues
+        self._versions = 0  # the sum of the parameters' version counters after the last step
+        self._held: object = None  # keeps objects alive that another peer may need after the script drops them
+        self._first_settings: list[float] | None = None  # the optimizer options at the first step
         self._progress: ProgressBar | None = None
 
     @property
@@ -100,7 +119,7 @@ class FastForward:
 
     @property
     def failure(self) -> ClusterError | None:
-        """Why a script that ends now lacks the result of the training."""
+        """The error to report if the script ends now without the trained weights, or None."""
         exchanges = self._exchanges
         if exchanges.failure is not None or exchanges.is_exact:
             return exchanges.failure
@@ -109,12 +128,12 @@ class FastForward:
         return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
 
     def destination(self) -> int | None:
-        """Return the number of training calls at which the fast-forward ends, or None if no state has arrived yet."""
+        """Return the number of training forward passes at which the fast-forward ends, or None if no state has arrived yet."""
         return None if self._state is None else int(self._state["position"][0])
 
     @property
     def is_far_behind(self) -> bool:
-        """Whether this machine fast-forwards, and will not load a state soon."""
+        """Whether this peer is fast-forwarding and will not load a state soon."""
         exchanges = self._exchanges
         end = exchanges.link.view.head if self._state is None else self._state["position"]
         return not exchanges.is_exact and end > (exchanges.position[0] + NEAR_CALLS,)
@@ -122,10 +141,12 @@ class FastForward:
     # events
 
     def begin(self) -> None:
+        """Start a fast-forward. One that only repairs drift shows no progress bar."""
         self._variables = Variables()
         self._progress = None if self._exchanges.drift.is_copying else ProgressBar()
 
     def see_reply(self) -> None:
+        """Read the state if the daemon's reply delivered one, and update the progress bar."""
         view = self._exchanges.link.view
         if view.state:
             self._state = _read(Path(view.state))
@@ -139,7 +160,7 @@ class FastForward:
             return
         if self._state is not None:
             total = self._state["steps"]
-        else:  # the other peers report their calls, not their steps
+        else:  # the other peers report forward passes, so extrapolate the steps
             total = done * max([0, *exchanges.link.view.head[:1]]) // max(exchanges.position[0], 1)
         self._progress.update(done, max(total, done), time.monotonic())
 
@@ -161,11 +182,12 @@ class FastForward:
                 raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        """Repair any drift after an optimizer step, and then load or save the state if that is due."""
         exchanges, self._final, self._follows_end = self._exchanges, None, False
         heal(exchanges, self.training, optimizer)
         position = exchanges.next_position()
         if not exchanges.is_exact:
-            # If this is the last step, the script must not reach its last lines without the weights.
+            # Wait, because this may be the last step, and the code after the training loop needs the trained weights.
             while self._has_no_state(position) and exchanges.link.view.stepped <= position:
                 exchanges.ask("step", position)
                 if not exchanges.link.view.state:
@@ -179,7 +201,7 @@ class FastForward:
             self._save_if_due(position)
 
     def before_call(self, position: Position, *, is_between_passes: bool) -> None:
-        """A script without an optimizer saves and loads its state before a call."""
+        """Save or load the state before a forward pass, if the script has no optimizer whose steps could trigger that."""
         self.renew()
         if is_between_passes and not self.optimizers.all():
             if self._exchanges.is_exact:
@@ -190,13 +212,13 @@ class FastForward:
                 self._load_if_due(position)
 
     def renew(self) -> None:
-        """Load a final state once more. It already contains what the script does after its last step, such as a moving average."""
+        """Load a final state again, so that updates after the last step, such as a moving average, are not applied twice."""
         if self._final is not None:
             final, self._final = self._final, None
             restore_state(self.training, final)
 
     def finish(self) -> None:
-        """Wait until no machine needs the log or the final state of this one."""
+        """Wait until no peer needs this peer's log, and provide the final state on request."""
         exchanges = self._exchanges
         end = exchanges.position[0] + 1, 0
         self.reads.flush()
@@ -215,7 +237,7 @@ class FastForward:
     # states
 
     def _copy_if_scope_has_grown(self) -> None:
-        """Load another state if a `grapevine.join` block begins to train weights that were still private at the last one."""
+        """Fetch a new state if a `grapevine.join` block starts to train weights that the last loaded state did not cover."""
         if (scope := join_scope()) is None or not scope.has_grown:
             return
         scope.has_grown = False
@@ -235,6 +257,7 @@ class FastForward:
                 exchanges.ask("", position, offer, saved=file)
 
     def _save(self, position: Position, *, is_final: bool) -> tuple[Offer, str]:
+        """Write the state to a file for the daemon, and return its description and its path. The path is empty if saving failed."""
         began, (sources, values) = time.monotonic(), self.describe()
         steps = self._exchanges.gain.steps
         facts = {"position": position, "is_final": is_final, "steps": steps, "values": values}
@@ -251,6 +274,11 @@ class FastForward:
         return offer, str(path)
 
     def _load_if_due(self, position: Position) -> None:
+        """End the fast-forward if the received state was saved at this position. Discard a state that the script has passed.
+
+        Raises:
+            ClusterError: If the state does not match this script.
+        """
         exchanges, state = self._exchanges, self._state
         if state is None or state["position"] > position:
             return
@@ -272,7 +300,7 @@ class FastForward:
         self._final = state if state["is_final"] else None
         for kind in exchanges.gain.kinds:
             if kind.recipe and not kind.is_unchecked and (kind.recipe.obstacle or kind.was_tried_on_zeros):
-                kind.due = 0  # its trial has seen wrong weights or inputs
+                kind.due = 0  # check again, because the last check used stale weights or placeholder inputs
         exchanges.gain.begin()
         if exchanges.link.view.can_resume:
             self.on_resume(state["values"])
@@ -284,7 +312,7 @@ class FastForward:
 
 
 def _read(path: Path) -> dict[str, Any] | None:
-    """Return the state in a file, and delete the file. None: it is invalid, so the daemon must fetch another one later."""
+    """Read a state from a file, and delete the file. Return None if it is invalid; the daemon then fetches another one later."""
     try:
         state = unpack_tree(path.read_bytes())
         return {**state, "position": tuple(map(int, state["position"])), "is_final": bool(state["is_final"])}
@@ -295,4 +323,5 @@ def _read(path: Path) -> dict[str, Any] | None:
 
 
 def _versions(optimizers: Iterable[Optimizer]) -> int:
+    """Return the sum of the parameters' version counters, which changes with every in-place update."""
     return sum(version_of(each) for optimizer in optimizers for each in parameters_of(optimizer))

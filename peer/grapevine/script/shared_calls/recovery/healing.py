@@ -1,7 +1,7 @@
-"""Repairs drift (shared_calls/drift.py): after a step, one machine broadcasts its weights and the state of its optimizers to those that
-have drifted.
+"""Repairs numerical drift (shared_calls/drift.py): after a step, one peer broadcasts its weights and its optimizer state.
 
-The broadcast is a sum with one term. Unlike a fast-forward, it hides no result and no gradient from the script."""
+The broadcast is an all-reduce with a single contributor. Unlike in a fast-forward, the script still gets all real outputs and gradients.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import tree_leaves
 
-#: A trained weight has at most so many copies, such as moving averages. More weights of its shape are a frozen backbone.
+#: A trained weight has at most this many copies, such as moving averages. More weights of its shape indicate a frozen backbone.
 MAX_COPIES: Final = 4
 
 
 def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
-    """Send or receive the weights after the step of an optimizer, if a machine has drifted. If they do not arrive, fast-forward instead."""
+    """Send or receive the weights after an optimizer step, if a peer has drifted. If they do not arrive, fast-forward instead."""
     drift = exchanges.drift
     source, drift.source = drift.source, None
     if not (exchanges.is_exact and exchanges.link.is_open):
@@ -47,7 +47,7 @@ def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
 
 
 def _changing(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> list[Tensor]:
-    """Return the tensors that can drift, each once. A frozen weight can if it follows a trained one. Counters can't."""
+    """Return the tensors that can drift, without duplicates. This includes frozen copies of trained weights, but no counters."""
     trained = [
         each
         for optimizer in optimizers
@@ -69,7 +69,7 @@ def _changing(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> 
 
 
 def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> bool:
-    """Give these tensors the values that they have on the source. Return whether that has worked."""
+    """Overwrite the tensors with their values on the peer `source`. Return whether this peer received them."""
     if exchanges.is_nested or not tensors or not all(can_travel(each) and each.itemsize <= 4 for each in tensors):
         return False
     sizes, is_own = [each.numel() for each in tensors], False
@@ -80,7 +80,7 @@ def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> 
         for part, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
             part.view(each.shape).copy_(each)
 
-    # This position shifts no other sum, so the other machines need not take part. The name keeps the vector out of checkpoints.
+    # This position renumbers no other all-reduce, so uninvolved peers can skip it. The name keeps the vector out of checkpoints.
     position, name = (*exchanges.position[:2], 2 * LAST), f"{GRADIENTS} healed {number_of(sizes)}"
     vector = exchanges.add_up_at(position, Sum(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill))
     entry = exchanges.link.entry(position)

@@ -1,6 +1,7 @@
-"""Finds a read in the log of a checkpoint of format 2.
+"""Looks up tensor reads (reads.py) in the log of a checkpoint with format 2.
 
-Its keys depend on the version of Python, which the checkpoint does not record. So this module tries the key of each version."""
+The keys of that format depend on the Python version, which the checkpoint does not record. This module tries the key of each version.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +52,7 @@ def _stack(frame: FrameType | None) -> list[tuple[str, str]]:
 
 
 def _names(stack: list[tuple[str, str]]) -> list[str]:
+    """Return the function names that make up a key: the innermost function, and its callers outside Grapevine and torch."""
     outer = [name for module, name in stack[1:] if not module.startswith(("grapevine.", "torch."))]
     return [stack[0][1], *outer][:_NUM_CALLERS]
 

@@ -13,7 +13,7 @@ from grapevine.system.status_line import StatusLine, has_terminal
 FIRST_SECONDS: Final = 1.0
 BAR_SECONDS: Final = 0.2
 NOTICE_SECONDS: Final = 30.0
-#: The time left is estimated from so many updates.
+#: The remaining time is estimated from this many updates.
 NUM_SAMPLES: Final = 150
 BAR_WIDTH: Final = 12
 
@@ -27,7 +27,7 @@ class ProgressBar:
         self._due_at = 0.0
 
     def update(self, done: int, total: int, now: float) -> None:
-        """Show that so many steps are done. The total grows if other peers continue to train."""
+        """Show that `done` of `total` steps are complete. The total grows if other peers continue to train."""
         if not self._samples:
             self._due_at = now + FIRST_SECONDS
         elif now < self._samples[-1][0] + BAR_SECONDS:

@@ -1,10 +1,14 @@
-"""Logs the values that a script reads from tensors, as with `item()`, and gives them to a script that fast-forwards.
+"""Logs the values that a script reads from tensors, for example with `item()`, and replays them during a fast-forward.
 
-Its own tensors can come from old weights, or from zeros in place of large results. With the logged values, it still decides as the others
-have: about an early stop, a learning rate or its best model. All reads between two events are one entry. A read is identified by its line
-(state/read_keys.py) and by its rank among those of this line, so a line that only one machine runs shifts no other one.
+The tensors of a fast-forwarding script can come from stale weights, or from the zeros that replace large outputs. With the logged values,
+it still makes the same decisions as the other peers, for example about early stopping, the learning rate or the best model.
 
-The log can lack values, but it keeps a checksum of each line. So a script goes on if its own values are right, such as random indices."""
+All reads between two events (forward passes or optimizer steps) form one log entry. A read is identified by its source line
+(state/read_keys.py) and its index among that line's reads, so a line that only one peer runs does not affect the others.
+
+The log may drop values, but it keeps a checksum for each source line. A script can therefore continue if its own values turn out to be
+correct, as random indices are.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ from grapevine.script.state.read_keys import read_key
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 
-#: A full log keeps the first values of each line, if they have at most so many characters. Of longer ones it keeps a checksum.
+#: A full log still keeps the first values of each source line, up to this many characters each. Longer ones become checksums.
 SHORT: Final = 400
 #: A checksum begins with this character.
 CHECKSUM: Final = "#"
@@ -48,7 +52,7 @@ _DECODER: Final = json.JSONDecoder(object_hook=lambda parts: complex(**parts))
 
 
 class Line(NamedTuple):
-    """All reads of a line since the last event."""
+    """The number and the checksum of one source line's reads since the last event."""
 
     num_reads: int = 0
     checksum: int = 0
@@ -58,23 +62,39 @@ _UNREAD: Final = Line()
 
 
 class Reads:
-    """The reads since the last event. is_replaying: returns whether the tensors of the script may be wrong.
+    """Records or replays the tensor reads since the last forward pass or optimizer step.
 
-    is_lenient: whether an unknown value causes only a warning. is_logged: False if the log is from a version that had no reads."""
+    Args:
+        exchanges: Gives access to the replicated log.
+        is_replaying: Returns whether the script's tensors may be wrong, so that reads must come from the log.
+
+    Attributes:
+        is_lenient: Whether a value that is missing from the log causes a warning instead of an error.
+        is_logged: False if the log was written by a version that did not record reads.
+    """
 
     def __init__(self, exchanges: Exchanges, is_replaying: Callable[[], bool]) -> None:
         self.is_lenient, self.is_logged = False, True
         self._exchanges, self._is_replaying = exchanges, is_replaying
         self._lines: dict[str, Line] = {}
-        self._unproven: dict[str, str] = {}  # the places of the lines whose checksum must confirm this machine's values
+        self._unproven: dict[str, str] = {}  # "file:line" of the reads whose local values await the checksum test
         self._values: dict[str, list[str]] = {}
         self._room = CALL_BYTES
         self._logged: tuple[dict[str, Line], dict[str, list[str]]] | None = None
-        self._unmatched = ""  # the place of a read that was not found in an entry of format 2
+        self._unmatched = ""  # "file:line" of a read that was not found in an entry of format 2
         self._has_warned = False
 
     def see(self, name: str, value: Any, caller: FrameType) -> Any:
-        """Return the right result of a read. value: this machine's result. Raises ClusterError."""
+        """Record or replay a read, and return the value that the script should get.
+
+        Args:
+            name: The name of the reading method, such as "item".
+            value: The result on this peer.
+            caller: The frame that made the read.
+
+        Raises:
+            ClusterError: If the value may be wrong, and the log can't correct it.
+        """
         if not isinstance(value, PLAIN) or (key := read_key(name, caller)) is None:
             return value
         if self._is_replaying():
@@ -88,11 +108,12 @@ class Reads:
         return value
 
     def see_clock(self, key: str, agree: Callable[[], float]) -> float:
-        """Return the logged reading of the clock at a line, or else the result of `agree`.
+        """Return the logged clock reading for a source line, or the result of `agree` if there is none.
 
-        A peer that is behind needs the log even with the right weights, because the others keep only their newest facts."""
+        A lagging peer needs the log even if its weights are correct, because the other peers keep only the latest agreed readings.
+        """
         if (seconds := self._logged_seconds(key)) is None:
-            agreed = agree()  # its reply can bring the entry
+            agreed = agree()  # the daemon's reply can deliver the log entry
             seconds = self._logged_seconds(key) or agreed
         self._add(key, text := _encode(seconds))
         if not self._is_replaying():
@@ -100,6 +121,7 @@ class Reads:
         return seconds
 
     def _logged_seconds(self, key: str) -> float | None:
+        """Return the next logged clock reading of a source line, or None if it is missing or invalid."""
         exchanges = self._exchanges
         if self._is_replaying():
             _, values = self._logged = self._logged or _unpack(exchanges.lookup_reads())
@@ -111,11 +133,13 @@ class Reads:
         return None
 
     def _add(self, key: str, text: str) -> Line:
+        """Add an encoded value to the count and the checksum of its source line, and return both."""
         num_reads, checksum = self._lines.get(key, (0, 0))
         self._lines[key] = line = Line(num_reads + 1, crc32(f"{text} ".encode(), checksum))
         return line
 
     def _replay(self, key: str, name: str, value: Any, caller: FrameType) -> Any:
+        """Return the logged value of a read. If the log lacks it, return the local value, which the line's checksum must confirm."""
         lines, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
         if is_legacy := key not in lines and are_legacy(lines):
             key = legacy_key(name, caller, lines) or key
@@ -134,7 +158,7 @@ class Reads:
             may_decide = name != "__repr__"
             if may_decide and own.num_reads <= logged.num_reads:
                 self._unproven[key] = place
-            else:  # a value that the others have not read has decided nothing for them
+            else:  # the other peers did not read this value, so none of their decisions depended on it
                 self._lack(place, may_decide=may_decide and not self.is_logged)
                 if may_decide and is_legacy:
                     self._unmatched = place
@@ -143,7 +167,7 @@ class Reads:
         return value
 
     def _lack(self, place: str, *, may_decide: bool) -> None:
-        """Handle a value that may be wrong."""
+        """Report a value that may be wrong: with an error if it may affect the script's decisions, and otherwise with one warning."""
         exchanges, sentence = self._exchanges, UNKNOWN.format(place)
         if may_decide and not self.is_lenient:
             cure = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
@@ -153,7 +177,7 @@ class Reads:
             print_warning(sentence)
 
     def flush(self) -> None:
-        """Log the reads, before the next event or the end."""
+        """Write the pending reads to the log, and report unconfirmed values. Called before each event and at the end of the script."""
         while self._unproven:
             self._lack(self._unproven.popitem()[1], may_decide=True)
         if self._unmatched and self._logged is not None and self._logged[0].keys() - self._lines.keys():
@@ -176,6 +200,7 @@ def _checksum(text: str) -> str:
 
 
 def _encode(value: Any) -> str:
+    """Return a value as text for the log. A large array is reduced to its checksum."""
     if type(value) in (float, int) and math.isfinite(value):
         return repr(value)  # the same text as JSON, but faster
     if not isinstance(value, numpy.ndarray):
@@ -186,7 +211,7 @@ def _encode(value: Any) -> str:
 
 
 def _decode(text: str, own: Any) -> Any:
-    """Return a logged value with the type of this machine's one. Raises ValueError or TypeError."""
+    """Decode a logged value into the type of the local value `own`. Raises ValueError or TypeError."""
     if type(own) is float:
         return float(text)
     value, _ = _DECODER.raw_decode(text)
@@ -201,7 +226,7 @@ def _decode(text: str, own: Any) -> Any:
 
 
 def _unpack(entry: Entry | None) -> tuple[dict[str, Line], dict[str, list[str]]]:
-    """Return for each line (its reads, the values that the log still has)."""
+    """Return two dicts by source line: its count and checksum, and the values that the log still has. Empty for an invalid entry."""
     with suppress(ValueError, IndexError, TypeError, AttributeError, RecursionError):
         if entry is not None:
             lines, *parts = json.loads(f"[{b','.join(split(split(entry.data)[0])).decode()}]")

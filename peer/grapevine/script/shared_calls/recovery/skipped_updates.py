@@ -1,4 +1,4 @@
-"""Keeps optimizers from computing during a fast-forward. An optimizer skips parameters without a gradient, so its step sees none."""
+"""Skips the computation of optimizer steps during a fast-forward, whose weights are replaced at its end anyway."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class SkippedUpdates:
-    """The first step of an optimizer is computed, because it creates the state."""
+    """Hides the gradients during `optimizer.step()`, because optimizers skip parameters without a gradient.
+
+    The first step of each optimizer runs normally, because it creates the optimizer state.
+    """
 
     def __init__(self, placeholders: Placeholders) -> None:
         self._placeholders = placeholders
@@ -45,6 +48,8 @@ class SkippedUpdates:
         self._hidden.close()
 
     def _hiding_after(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Wrap a closure so that the gradients are visible while it runs, and hidden afterwards."""
+
         def new() -> Any:
             self._hidden.close()
             loss = closure()

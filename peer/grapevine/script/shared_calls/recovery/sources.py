@@ -1,4 +1,4 @@
-"""Finds the user's files that define a training. A checkpoint records them, because a fast-forward can't notice a changed script."""
+"""Hashes the user's source and configuration files. Checkpoints store the digests, because a fast-forward can't detect a changed script."""
 
 from __future__ import annotations
 
@@ -11,13 +11,19 @@ from typing import Final
 
 from grapevine.checkpoints.script_checkpoints import digest_of
 
-#: An argument of the script that names a file with such a suffix is a configuration. JSON files are results just as often.
+#: A script argument with one of these suffixes names a configuration file. JSON is omitted, because it is just as often an output.
 CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 
 
 class Sources:
-    """digests: of each file, as it was when it was first seen. Modules have relative paths, because other machines can use other folders.
-    words: the script and its arguments."""
+    """Collects the digests of the files that define a training run.
+
+    Args:
+        words: The path of the script, followed by its arguments.
+
+    Attributes:
+        digests: The digest of each file when it was first seen. Module paths are relative, because folders can differ between hosts.
+    """
 
     def __init__(self, words: Sequence[str]) -> None:
         self.digests = {words[0]: digest} if (digest := digest_of(Path(words[0]))) else {}
@@ -42,7 +48,7 @@ class Sources:
 
 
 def _beside(script: Path, path: Path) -> Path:
-    """Return the path of a module beside a script that is a link. In a ConfigMap, each pod has another real folder."""
+    """Return a module's path next to the script's symlink, if it has one. The real folder of a ConfigMap differs between pods."""
     with suppress(ValueError, OSError):
         if script.is_symlink() and (near := script.parent / path.relative_to(script.resolve().parent)).samefile(path):
             return near
@@ -50,7 +56,7 @@ def _beside(script: Path, path: Path) -> Path:
 
 
 def _file_of(module: object) -> str | None:
-    """Lazy modules import something if `getattr` reads an attribute."""
+    """Return a module's `__file__`. This avoids `getattr`, which would trigger the imports of a lazy module."""
     try:
         file: str | None = object.__getattribute__(module, "__dict__").get("__file__")
     except AttributeError:

@@ -1,9 +1,12 @@
-"""The state of a script that another machine loads at the end of its fast-forward: weights, optimizers and random generators.
+"""Captures and restores the training state that ends a fast-forward: weights, optimizers and random generators.
 
-The script's own variables need no copy, because the other machine has run every line. But it has run them with wrong weights. So the state
-has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model.
-Large tensors that the training has not changed are left out (script/state/constants.py). With `grapevine.join`, so is
-everything outside its scope (script/state/scope.py)."""
+Ordinary Python variables need no copy, because the fast-forwarding peer ran every line of the script. But it ran them with stale weights.
+The state therefore includes all modules of the process, and all "mirrors": lists and dicts of tensors with the shapes of the trained
+parameters, such as a moving average or the best model so far.
+
+Large tensors that the training did not change are omitted (script/state/constants.py). With `grapevine.join`, so is everything outside
+its scope (script/state/scope.py).
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ from grapevine.training.devices import accelerators_of
 
 
 class Training(NamedTuple):
-    """What the script has used so far, each in the order of its first use. An optimizer that no longer exists is None."""
+    """The optimizers, modules and gradient scalers of the script, in the order of their first use. A deleted optimizer is None."""
 
     optimizers: Sequence[Optimizer | None]
     modules: Sequence[nn.Module]
@@ -48,7 +51,15 @@ class Training(NamedTuple):
 
 
 def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
-    """Return the state, without copying its tensors. is_final: the script has ended, so only weights count. Raises StateError."""
+    """Return the training state, without copying its tensors.
+
+    Args:
+        training: The objects that the script has used.
+        is_final: Whether the script has ended. Gradients, schedulers and random generators are then omitted.
+
+    Raises:
+        StateError: If the state can't be serialized.
+    """
     optimizers = [each for each in training.optimizers if each is not None]
     groups = _groups(training)
     state: dict[str, Any] = {
@@ -60,7 +71,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
         state["untouched"] = [key for key, group in groups.items() if scope.is_untouched_copy(group.values())]
     if is_final:
         for each in filter(None, state["optimizers"]):
-            each["settings"] = []  # the schedulers have gone on after the last step
+            each["settings"] = []  # the schedulers advanced after the last step
         return state
     return state | {
         "gradients": {
@@ -77,7 +88,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
 
 
 def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
-    """Load a state. Return whether it has contained all weights of this process. Raises StateError."""
+    """Load a state, and return whether it contained all weights of this peer. Raises StateError if it does not match."""
     groups = _groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
     scope = join_scope()
     untouched = {key for key, group in groups.items() if scope and scope.is_untouched_copy(group.values())}
@@ -113,9 +124,14 @@ def _accelerators(training: Training) -> list[torch.device]:
 
 
 def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
-    """Return the tensors that may depend on the training, each once. Their owners have the same keys on all machines.
+    """Return the tensors that may depend on the training, grouped by the optimizer, module or mirror that owns them.
 
-    loaded: the tensors of another machine's state, which would otherwise count as mirrors."""
+    Each tensor appears once, and the groups have the same keys on all peers.
+
+    Args:
+        training: The objects that the script has used.
+        loaded: The tensors of a received state, which would otherwise be mistaken for mirrors.
+    """
     gc.collect()
     containers = instances_of(dict, list)
     scope = join_scope()
@@ -135,7 +151,7 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     }
     roots, includes = select(trained_parameters(training), with_followers=True)
     for key, root in _keys({id(root): root for root in roots}, lambda root: [*root.parameters()], training).items():
-        # A frozen weight only changes if it follows a trained one.
+        # A frozen weight changes only if it tracks a trained one, as in a moving average.
         changing = [
             (name, each) for name, each in root.named_parameters() if each.requires_grad or each.shape in shapes
         ]
@@ -166,7 +182,7 @@ def trained_parameters(training: Training) -> list[Tensor]:
 
 
 def _trained(training: Training) -> list[list[Tensor]]:
-    """Return the parameters of each optimizer, or without one those of each module."""
+    """Return the parameters of each optimizer. Without an optimizer, return the trainable parameters of each module."""
     return [found for each in training.optimizers if each is not None and (found := parameters_of(each))] or [
         [each for each in module.parameters() if each.requires_grad] for module in training.modules
     ]
@@ -177,6 +193,7 @@ def _values(container: Any) -> list[Tensor]:
 
 
 def _is_mirror(container: Any, wanted: Sequence[Counter[torch.Size]], seen: set[int]) -> bool:
+    """Return whether a list or dict holds only tensors, not all of them `seen`, that cover one of the `wanted` sets of shapes."""
     first = next(iter(dict.values(container) if issubclass(type(container), dict) else list.__iter__(container)), None)
     if type(first) not in (Tensor, nn.Parameter):
         return False
@@ -194,7 +211,10 @@ def _signature(tensors: Sequence[Tensor]) -> int:
 
 
 def _keys(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
-    """Return these owners by their keys. Those with equal shapes are numbered by their first call, and then by their variables' names."""
+    """Return modules or mirrors under keys that are the same on all peers.
+
+    A key consists of the type and the tensor shapes. Ties are numbered: trained owners first, then by first use, then by variable name.
+    """
     alike: dict[str, list[Any]] = defaultdict(list)
     for owner in owners.values():
         alike[f"{type(owner).__name__} {_signature(tensors_of(owner))}"].append(owner)
