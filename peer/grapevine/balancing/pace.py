@@ -74,26 +74,35 @@ class Pace:
     """
 
     def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
-        """cure: what the user can do if the exchanges take too long. counts_samples: more machines give more samples, not shorter steps."""
-        self.cure, self._counts_samples = cure, counts_samples
-        self.num_steps = self.num_gone = 0
-        self.num_machines = self.num_making_steps = 1
-        self.num_missing, self.has_unequal_sites = 0.0, False
+        self.cure = cure
+        self._counts_samples = counts_samples
+        self.num_steps = 0
+        self.num_gone = 0
+        self.num_machines = 1
+        self.num_making_steps = 1
+        self.num_missing = 0.0
+        self.has_unequal_sites = False
         self.is_undivided = False  # whether the batches turned out to be unshardable
-        self.is_whole, self.has_copied = is_whole, False
-        self._own = self._all = 0.0  # samples
+        self.is_whole = is_whole
+        self.has_copied = False
+        self._own_samples = 0.0
+        self._total_samples = 0.0
         self._first_size = 0.0
         self._share = Share()
-        self._whole = 0.0  # the extrapolated full-batch time of the last step in which this peer had samples
+        self._full_batch_seconds = (
+            0.0  # the extrapolated full-batch time of the last step in which this peer had samples
+        )
         self._num_bytes = 0
         self.round_trip = 0.0
         self._steps_per_exchange = 1
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
         self._first_at = self._last_at = self._changed_at = time.monotonic()
-        self._has_news = False
-        # Of all steps so far: the seconds of waiting, and the computation of the fastest machine alone and of this one, in its batches.
-        self._waited = self._batches_alone = self._batches_own = 0.0
+        self._is_report_pending = False
+        self._waited = 0.0  # total seconds
+        # The compute time of all steps on the fastest peer alone and on this peer, in units of this peer's time for a full batch.
+        self._batches_alone = 0.0
+        self._batches_own = 0.0
 
     def use(self, share: Share) -> None:
         """Record a new shard assignment."""
@@ -101,9 +110,13 @@ class Pace:
             # The speedup refers to the current set of peers. The last step stands in until they complete their first one.
             self._steps = deque([self._steps[-1]] if self._steps and share.speed else [], MAX_STEPS)
             self._changed_at = time.monotonic()
-        self.num_making_steps, self._share = share.num_machines, share
-        if (num_machines := share.num_machines + len(share.link_seconds)) > self.num_machines:
-            self.num_machines, self._changed_at, self._has_news = num_machines, time.monotonic(), True
+        self.num_making_steps = share.num_machines
+        self._share = share
+        num_machines = share.num_machines + len(share.link_seconds)
+        if num_machines > self.num_machines:
+            self.num_machines = num_machines
+            self._changed_at = time.monotonic()
+            self._is_report_pending = True
 
     def add(
         self,
@@ -129,11 +142,15 @@ class Pace:
         """
         self.num_steps += 1
         now = time.monotonic()
-        computing, self._last_at = now - waiting - self._last_at if computing is None else computing, now
+        if computing is None:
+            computing = now - waiting - self._last_at
+        self._last_at = now
         if self.num_steps == 1:
             self._first_at = self._last_at  # the first step includes loading the data and the model
             return
-        self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
+        self._own_samples += own
+        self._total_samples += total
+        self._num_bytes = max(self._num_bytes, num_bytes)
         part = self._share.part.size
         self._waited += waiting
         self._first_size = self._first_size or size
@@ -143,11 +160,11 @@ class Pace:
         if is_replicated:
             return
         if part and own:
-            self._whole = computing * self.num_making_steps if self.is_whole else computing / part
+            self._full_batch_seconds = computing * self.num_making_steps if self.is_whole else computing / part
         # Ignore the steps in which a straggler catches up, because they are shorter than those of the cluster.
-        if self._whole and self._share.speed and (own or not part):
+        if self._full_batch_seconds and self._share.speed and (own or not part):
             self._steps.append(
-                _Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed, growth)
+                _Step(computing, waiting, self._full_batch_seconds, 1.0 if self.is_whole else self._share.speed, growth)
             )
             if own < total:
                 self._batches_alone += growth * self._share.speed
@@ -155,7 +172,8 @@ class Pace:
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
         """Spread an additional wait, for example for model averaging, over the last `num_steps` steps."""
-        self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
+        self._last_at = self._last_at + waiting
+        self._num_bytes = max(self._num_bytes, num_bytes)
         self._waited += waiting
         self._steps_per_exchange = max(num_steps, 1)
         for i in range(-min(num_steps, len(self._steps)), 0):
@@ -194,29 +212,29 @@ class Pace:
     @property
     def has_shared(self) -> bool:
         """Whether other peers computed some of the samples of this peer's steps."""
-        return self._own < self._all
+        return self._own_samples < self._total_samples
 
     def summary(self) -> Iterator[str]:
         """Yield the messages for the end of the training: the steps, any dropped samples, the speedup and the bottleneck."""
         seconds = self._last_at - self._first_at
-        steps = steps_sentence(self.num_steps, seconds, self.num_machines, self._own, self._all)
+        steps = steps_sentence(self.num_steps, seconds, self.num_machines, self._own_samples, self._total_samples)
         copied = "; it skipped other steps by copying another peer's model" if self.has_copied else ""
         yield steps + copied
         if self.num_missing:
-            missing = self.num_missing / (self.num_missing + self._all)
+            missing = self.num_missing / (self.num_missing + self._total_samples)
             yield (
                 f"{self.num_missing:.0f} samples ({missing:.1%}) were dropped because a peer was late, so the result differs from "
                 "that of one machine"
             )
-        yield from self._sentences(self.whole_gain)
+        yield from self._speedup_messages(self.whole_gain)
 
     def news(self) -> Iterator[str]:
         """Yield the speedup messages once after peers joined, as soon as the measurement is reliable."""
-        if self._has_news and self._last_at - self._changed_at > NEWS_SECONDS:
-            self._has_news = False
-            yield from self._sentences(self.gain)
+        if self._is_report_pending and self._last_at - self._changed_at > NEWS_SECONDS:
+            self._is_report_pending = False
+            yield from self._speedup_messages(self.gain)
 
-    def _sentences(self, gain: float) -> Iterator[str]:
+    def _speedup_messages(self, gain: float) -> Iterator[str]:
         # A site with little data mostly follows the other sites, so its speedup would be meaningless.
         if self.num_machines > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
             counts_samples = self.is_whole or self._counts_samples
@@ -258,9 +276,9 @@ class Pace:
             return "late", f"only {self.num_making_steps} of the peers computed the last step"
         if computing <= SHORT_SECONDS and (num_idle or waiting > WAITING * (computing + waiting)):
             return "short", f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
-        return self._larger_loss(computing, waiting)
+        return self._remaining_bottleneck(computing, waiting)
 
-    def _larger_loss(self, computing: float, waiting: float) -> tuple[str, str]:
+    def _remaining_bottleneck(self, computing: float, waiting: float) -> tuple[str, str]:
         """Return inefficient shards or waiting as the bottleneck, whichever costs more. Return empty strings if both are small."""
         if self.whole_seconds and not self.is_whole:
             sharded = median([step.whole / step.growth for step in self._steps])

@@ -86,26 +86,26 @@ def divide(
     sizes = speeds
     if batch_size:
         counts = _round_counts(speeds, batch_size, min_samples)
-        idle = [machine for machine in to_measure if not counts.get(machine)][: batch_size // (2 * min_samples)]
+        idle = [peer for peer in to_measure if not counts.get(peer)][: batch_size // (2 * min_samples)]
         if idle:
-            others = {machine: speeds[machine] for machine, count in counts.items() if count}
+            others = {peer: speeds[peer] for peer, count in counts.items() if count}
             counts = _useful_counts(others, batch_size - len(idle) * min_samples, min_samples)
-        sizes = {machine: min_samples if machine in idle else counts.get(machine, 0) for machine in speeds}
+        sizes = {peer: min_samples if peer in idle else counts.get(peer, 0) for peer in speeds}
     total = sum(sizes.values())
     stops = [stop / total for stop in accumulate(sizes.values())]
     stops[-1] = 1.0  # the division may round
-    return {machine: Part(start, stop) for machine, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
+    return {peer: Part(start, stop) for peer, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
 
 
 def _round_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
     """Return shard sizes, rounded to multiples of a power of two if that is almost as fast and uses the same peers."""
     exact = _useful_counts(speeds, batch_size, min_samples)
-    working = {machine: speeds[machine] for machine, count in exact.items() if count}
-    limit = (1 + ROUNDING_COST) * max(exact[machine] / speed for machine, speed in working.items())
+    working = {peer: speeds[peer] for peer, count in exact.items() if count}
+    limit = (1 + ROUNDING_COST) * max(exact[peer] / speed for peer, speed in working.items())
     unit = batch_size & -batch_size  # the largest power of two that divides it
     while unit >= MULTIPLE:
-        counts = {machine: unit * count for machine, count in _count_samples(working, batch_size // unit).items()}
-        if all(count >= min_samples and count / speeds[machine] <= limit for machine, count in counts.items()):
+        counts = {peer: unit * count for peer, count in _count_samples(working, batch_size // unit).items()}
+        if all(count >= min_samples and count / speeds[peer] <= limit for peer, count in counts.items()):
             return counts
         unit //= 2
     return exact
@@ -116,13 +116,15 @@ def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: in
     counts = _count_samples(speeds, batch_size)
     if not any(0 < count < min_samples for count in counts.values()):
         return counts
-    fastest = sorted(speeds, key=lambda machine: -speeds[machine])
-    best, best_seconds = {fastest[0]: batch_size}, math.inf
+    fastest = sorted(speeds, key=lambda peer: -speeds[peer])
+    best = {fastest[0]: batch_size}
+    best_seconds = math.inf
     for size in range(min(len(fastest), batch_size // min_samples), 0, -1):
-        counts = _clamped_counts({machine: speeds[machine] for machine in fastest[:size]}, batch_size, min_samples)
-        seconds = max(count / speeds[machine] for machine, count in counts.items())
+        counts = _clamped_counts({peer: speeds[peer] for peer in fastest[:size]}, batch_size, min_samples)
+        seconds = max(count / speeds[peer] for peer, count in counts.items())
         if seconds <= best_seconds:
-            best, best_seconds = counts, seconds
+            best = counts
+            best_seconds = seconds
         if min_samples / speeds[fastest[size - 1]] < seconds:  # the slowest peer does not delay the step
             break
     return best
@@ -131,22 +133,22 @@ def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: in
 def _clamped_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
     """Return shard sizes of at least `min_samples` for every peer. The batch must be large enough for that."""
     counts = _count_samples(speeds, batch_size)
-    clamped = {machine: min_samples for machine, count in counts.items() if count < min_samples}
+    clamped = {peer: min_samples for peer, count in counts.items() if count < min_samples}
     if not clamped:
         return counts
-    others = {machine: speed for machine, speed in speeds.items() if machine not in clamped}
+    others = {peer: speed for peer, speed in speeds.items() if peer not in clamped}
     return clamped | _clamped_counts(others, batch_size - sum(clamped.values()), min_samples)
 
 
 def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, int]:
     """Return proportional shard sizes. After rounding down, each remaining sample goes to the peer that would finish it first."""
     total = sum(speeds.values())
-    counts = {machine: int(batch_size * (speed / total)) for machine, speed in speeds.items()}
-    ends = sorted(((counts[machine] + 1) / speed, machine) for machine, speed in speeds.items())
+    counts = {peer: int(batch_size * (speed / total)) for peer, speed in speeds.items()}
+    ends = sorted(((counts[peer] + 1) / speed, peer) for peer, speed in speeds.items())
     for _ in range(batch_size - sum(counts.values())):
-        _, machine = ends[0]
-        counts[machine] += 1
-        heapq.heapreplace(ends, ((counts[machine] + 1) / speeds[machine], machine))
+        _, peer = ends[0]
+        counts[peer] += 1
+        heapq.heapreplace(ends, ((counts[peer] + 1) / speeds[peer], peer))
     return counts
 
 
@@ -162,26 +164,27 @@ class Divisions(Generic[T]):
         self._earlier: deque[T] = deque(maxlen=MAX_DIVISIONS)
         self._lost = 0.0  # the time lost since the split was last within the tolerance, in steps
 
-    def choose(self, present: T, best: T, excess: Callable[[T], float]) -> T:
+    def choose(self, current: T, best: T, excess: Callable[[T], float]) -> T:
         """Return the split for the next step: the current one, an earlier one, or the best one.
 
         Args:
-            present: The split in use.
+            current: The split in use.
             best: The optimal split for the latest measurements.
             excess: Returns the fraction by which a split is slower than the best one, or infinity if it must not be used.
         """
-        if (loss := excess(present)) <= self._tolerance:
+        loss = excess(current)
+        if loss <= self._tolerance:
             self._lost = 0.0
-            return present
+            return current
         self._lost += loss
         usable = [each for each in self._earlier if excess(each) < math.inf]
-        chosen = min(usable, key=excess, default=present)
+        chosen = min(usable, key=excess, default=current)
         if excess(chosen) > self._tolerance:
             if self._lost < NEW_DIVISION_STEPS * max(len(usable), 1):
-                return present
+                return current
             chosen = best
         self._lost = 0.0
-        for each in (present, chosen):
+        for each in (current, chosen):
             if each in self._earlier:
                 self._earlier.remove(each)
             self._earlier.append(each)
@@ -213,7 +216,8 @@ class PartSchedule:
         while is_first_of_step and self._next and self._next[0][0] <= number:
             self.part = self._next.popleft()[1]
         if is_first_of_step:
-            self._is_left_out, self.num_late = self.num_late > 0, max(self.num_late - 1, 0)
+            self._is_left_out = self.num_late > 0
+            self.num_late = max(self.num_late - 1, 0)
         if self._is_left_out:
             return EMPTY
         return self.part if length > 1 else None

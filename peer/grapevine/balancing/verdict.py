@@ -22,7 +22,8 @@ def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float
     The share is `own` of `total` samples. It is capped at 100%, because `own` counts recomputed samples twice.
     """
     share = f"; this peer computed {min(own / total, 1):.0%} of the samples" if num_machines > 1 and total else ""
-    return f"{num_steps} step{'s' * (num_steps != 1)} in {seconds:.1f} s{share}"
+    unit = "step" if num_steps == 1 else "steps"
+    return f"{num_steps} {unit} in {seconds:.1f} s{share}"
 
 
 def total_sentence(what: str, seconds: float, saved: float) -> str:

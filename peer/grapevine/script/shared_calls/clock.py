@@ -52,7 +52,8 @@ class CommonClock:
     """
 
     def __init__(self, hooks: Hooks, agree: Callable[[int, bytes], bytes]) -> None:
-        self._hooks, self._agree = hooks, agree
+        self._hooks = hooks
+        self._agree = agree
         self.local_offset = time.time() - _monotonic()  # from the monotonic clock to this host's wall clock
         self._offset = self.local_offset  # from the monotonic clock to the common one
         self._largest_offset = -math.inf
@@ -66,7 +67,7 @@ class CommonClock:
         """Replace the clocks of the modules `time` and `timeit` inside a `with` block."""
         with ExitStack() as patches:
             for name in CLOCKS:
-                patches.enter_context(patched(time, name, lambda local: _Replacement(local, self)))
+                patches.enter_context(patched(time, name, lambda local: _PatchedClock(local, self)))
             patches.enter_context(patched(timeit, "default_timer", lambda _: time.perf_counter))
             yield
 
@@ -80,61 +81,71 @@ class CommonClock:
     def _read_without_downtime(self, caller: FrameType) -> float:
         """Return the agreed or logged time for a source line, or a local estimate where the peers can't agree on one."""
         hooks = self._hooks
-        if not hooks.runs_script() or (key := read_key("clock", caller)) is None:
-            return self._own_time()
+        key = read_key("clock", caller) if hooks.runs_script() else None
+        if key is None:
+            return self._local_estimate()
         if self._downtime is None:
             self._downtime = _rounded(unpack_seconds(self._agree(DOWNTIME, pack_seconds(0.0)), 0.0))
             self._offset -= self._downtime
         reads = hooks.current_reads()
         position = () if reads is None else hooks.parts[0].position[:2]
         if position != self._position:
-            self._position, self._counts = position, Counter()
+            self._position = position
+            self._counts = Counter()
             # A reading is older than its arrival, so the largest offset is the most accurate one.
             self._offset = max(self._offset, self._largest_offset)
         self._counts[key] += 1
         if self._counts[key] > FEW:  # a loop that waits, or one over many samples
-            return self._own_time()
+            return self._local_estimate()
         if reads is None:
             seconds = self._propose(BEFORE_TRAINING, key)
         else:
             # With short steps, a message for each reading would cost much. Idle peers get the readings from the log.
             link = hooks.parts[0].link
             is_alone = link.view.is_alone and not link.is_due(will_exchange=False)
-            seconds = reads.see_clock(key, self._own_time if is_alone else partial(self._propose, TRANSIENT, key))
+            seconds = reads.see_clock(key, self._local_estimate if is_alone else partial(self._propose, TRANSIENT, key))
         # Until the next event, the time continues from this reading. So a timeout lasts as long on a peer that is behind.
-        self._last, self._offset = seconds, seconds - _monotonic()
+        self._last = seconds
+        self._offset = seconds - _monotonic()
         self._largest_offset = max(self._largest_offset, self._offset)
         return seconds
 
-    def _own_time(self) -> float:
+    def _local_estimate(self) -> float:
         """Estimate the common time locally. The result is always later than the last common reading."""
         return max(_rounded(_monotonic() + self._offset), self._last + TICK)
 
     def _propose(self, first_key: int, key: str) -> float:
         """Propose the local estimate for this reading, and return the value that the leader accepted."""
         digest = blake2b(repr((self._position, key, self._counts[key])).encode(), digest_size=5).digest()
-        own = self._own_time()
+        own = self._local_estimate()
         return unpack_seconds(self._agree(first_key + int.from_bytes(digest), pack_seconds(own)), own)
 
 
-class _Replacement:
+class _PatchedClock:
     """Replaces a clock function of the `time` module. Like a built-in, it can be pickled and is not bound as a method."""
 
     def __init__(self, local: Callable[[], float], clock: CommonClock) -> None:
         update_wrapper(self, local)
-        self._local, self._clock, self._name = local, clock, local.__name__
+        self._local = local
+        self._clock = clock
+        self._name = local.__name__
         self._origin = _rounded(clock.local_offset + _monotonic() - local())
         self._decides: dict[tuple[str, int], bool] = {}
         self._libraries = set[str]()  # library files, which always get the local clock
 
     def __call__(self) -> float:
         """Return the common time if the calling line can affect the training, and otherwise the local time."""
-        if torch.compiler.is_compiling() or (caller := sys._getframe().f_back) is None:
+        if torch.compiler.is_compiling():
             return self._local()
-        if (path := caller.f_code.co_filename) in self._libraries:
+        caller = sys._getframe().f_back
+        if caller is None:
+            return self._local()
+        path = caller.f_code.co_filename
+        if path in self._libraries:
             return self._local()
         line = path, caller.f_lineno
-        if (is_common := self._decides.get(line)) is None:
+        is_common = self._decides.get(line)
+        if is_common is None:
             if len(self._decides) >= MAX_LINES:
                 self._decides.clear()
                 self._libraries.clear()

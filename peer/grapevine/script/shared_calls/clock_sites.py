@@ -49,11 +49,10 @@ def _imported_files(frame: FrameType) -> Iterator[str]:
     for value in [*frame.f_globals.values()]:
         # `isinstance` and `getattr` would run the code of lazy objects.
         module = sys.modules.get(value.__module__) if issubclass(type(value), FunctionType | type) else value
-        if (
-            type(module) is ModuleType
-            and isinstance(path := vars(module).get("__file__"), str)
-            and path.endswith(".py")
-        ):
+        if type(module) is not ModuleType:
+            continue
+        path = vars(module).get("__file__")
+        if isinstance(path, str) and path.endswith(".py"):
             yield path
 
 

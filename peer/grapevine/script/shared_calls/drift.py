@@ -42,47 +42,60 @@ class Drift:
 
     def __init__(self) -> None:
         self.source: int | None = None
-        self.was_healed = self.is_copying = self.has_whole_call = False
+        self.was_healed = False
+        self.is_copying = False
+        self.has_whole_call = False
         self.has_accelerator = False
-        self._summed = set[int]()  # the ids of the parameters with an all-reduce since their last step
-        self._is_coarse = False  # whether replicated passes may use 16-bit floats or TF32
-        self._own_steps = 0  # local computations can cause a mismatch for this many more steps
+        self._all_reduced = set[int]()  # the ids of the parameters with an all-reduce since their last step
+        self._is_low_precision = False  # whether replicated passes may use 16-bit floats or TF32
+        self._steps_at_risk = 0  # local computations can cause a mismatch for this many more steps
         self._num_repairs = 0
-        self._calm_steps = 0  # steps since the last mismatch
+        self._matching_steps = 0  # steps since the last mismatch
         self._period = 1  # the number of steps in which each optimizer runs once
 
     @property
     def is_possible(self) -> bool:
         """Whether this peer recently computed outputs or gradients locally, which can cause drift."""
-        return self.has_whole_call or self._own_steps > 0
+        return self.has_whole_call or self._steps_at_risk > 0
 
     def see_whole_call(self) -> None:
         """Record a replicated forward pass."""
         self.has_whole_call = True
-        self._is_coarse |= torch.is_autocast_enabled("cpu")
+        if torch.is_autocast_enabled("cpu"):
+            self._is_low_precision = True
 
     def see_agreement(self) -> None:
         """Record a matching fingerprint. In a script without an optimizer, it counts as a step."""
-        self._calm_steps += 1
+        self._matching_steps += 1
 
     def see_sum(self, parameters: Iterable[Tensor]) -> None:
         """Record that the gradients of these parameters were all-reduced."""
-        self._summed.update(map(id, parameters))
+        self._all_reduced.update(map(id, parameters))
 
     def see_step(self, parameters: Sequence[Tensor], num_optimizers: int) -> None:
         """Record an optimizer step on these parameters, outside a fast-forward."""
-        is_own = self.has_whole_call or any(
-            id(each) not in self._summed and each.grad is not None for each in parameters
+        was_computed_locally = self.has_whole_call or any(
+            id(each) not in self._all_reduced and each.grad is not None for each in parameters
         )
-        self._summed.difference_update(map(id, parameters))
-        self.has_accelerator |= any(not each.is_cpu for each in parameters[-1:])
-        self._is_coarse |= any(not each.is_cpu or each.itemsize < 4 for each in parameters[-1:])
-        self._period, self._calm_steps, self.has_whole_call = num_optimizers, self._calm_steps + 1, False
-        self._own_steps = num_optimizers if is_own else max(self._own_steps - 1, 0)
+        self._all_reduced.difference_update(map(id, parameters))
+        if parameters:
+            last = parameters[-1]
+            if not last.is_cpu:
+                self.has_accelerator = True
+            if not last.is_cpu or last.itemsize < 4:
+                self._is_low_precision = True
+        self._period = num_optimizers
+        self._matching_steps += 1
+        self.has_whole_call = False
+        self._steps_at_risk = num_optimizers if was_computed_locally else max(self._steps_at_risk - 1, 0)
 
-    def widen(self, mark: Fingerprint) -> Fingerprint:
+    def widen(self, fingerprint: Fingerprint) -> Fingerprint:
         """Return the fingerprint with a wider tolerance if it may include outputs of this step's low-precision replicated passes."""
-        return mark._replace(tolerance=HALF_TOLERANCE) if self.has_whole_call and self._is_coarse else mark
+        return (
+            fingerprint._replace(tolerance=HALF_TOLERANCE)
+            if self.has_whole_call and self._is_low_precision
+            else fingerprint
+        )
 
     def explains(self, own: Fingerprint, other: Fingerprint) -> bool:
         """Return whether drift explains why two fingerprints differ, and count the repair that follows."""
@@ -91,8 +104,8 @@ class Drift:
             return False
         if self.source is not None:
             return True
-        self._num_repairs = self._num_repairs + 1 if self._calm_steps <= self._period else 1
-        self._calm_steps = 0
+        self._num_repairs = self._num_repairs + 1 if self._matching_steps <= self._period else 1
+        self._matching_steps = 0
         if self._num_repairs > MAX_REPAIRS:
             return False
         if cause == "weights":

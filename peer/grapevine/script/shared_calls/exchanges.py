@@ -182,7 +182,7 @@ class Exchanges:
 
     def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
         self.slot = slot
-        self.link = Link(connection, self._lose)
+        self.link = Link(connection, self._on_daemon_lost)
         self.gain = Gain(slot)
         self.drift = Drift()
         self.position: Position = (0, 0)
@@ -192,15 +192,16 @@ class Exchanges:
         self.on_reply: Callable[[], object] = lambda: None
         self.on_behind: Callable[[], object] = lambda: None
         self.before_event: list[Callable[[], object]] = []
-        self.has_zeros, self.ratio = False, 0.0
+        self.has_zeros = False
+        self.ratio = 0.0
         self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
         self.depth = 0  # the number of open `inside` blocks
         self._adopts = adopts
         self._scopes: list[Position] = []  # the position of each running forward pass, plus the index of its last event
-        self._num_sums = 0  # all-reduces since the last event
-        self._strikes: list[int] = []
-        self._marked_at = -math.inf
+        self._num_all_reduces = 0  # all-reduces since the last event
+        self._recent_mismatches: list[int] = []
+        self._fingerprint_sent_at = -math.inf
         self.met_at = time.monotonic()  # when the last exchange ended
 
     @property
@@ -216,11 +217,15 @@ class Exchanges:
                 flush()
         if self.failure is not None:
             raise self.failure
-        self._num_sums = 0
+        self._num_all_reduces = 0
         if self._scopes:
-            self.position = self._scopes[-1] = (*self._scopes[-1][:-1], self._scopes[-1][-1] + 1)
+            scope = self._scopes[-1]
+            self.position = (*scope[:-1], scope[-1] + 1)
+            self._scopes[-1] = self.position
+        elif is_training:
+            self.position = (self.position[0] + 1, 0)
         else:
-            self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
+            self.position = (self.position[0], self.position[1] + 1)
         return self.position
 
     def next_sum(self) -> Position:
@@ -228,8 +233,8 @@ class Exchanges:
 
         All-reduces are numbered separately from events, because a peer that replicated the forward pass has no all-reduce for it.
         """
-        self._num_sums += 1
-        return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_sums
+        self._num_all_reduces += 1
+        return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_all_reduces
 
     @property
     def reads_position(self) -> Position:
@@ -316,7 +321,8 @@ class Exchanges:
 
     def _answers(self) -> list[Message]:
         """Wait for the daemon's reply, act on its instructions, and return its answers."""
-        answers, view = self.link.answers(), self.link.view
+        answers = self.link.answers()
+        view = self.link.view
         if view.has_rested:
             self.gain.sheet.divert("waiting", math.inf)
         if view.stop == "needless":
@@ -333,13 +339,14 @@ class Exchanges:
         busy = max(time.monotonic() - self.met_at, 0.0)
         self.link.send(self._request(shards.position), shards._replace(busy=busy))
 
-    def _meet(self, what: Literal["results", "gradients"]) -> list[Message]:
+    def _await_exchange(self, what: Literal["results", "gradients"]) -> list[Message]:
         """Wait for the answers to this peer's contribution, and split the wait into straggler time and communication time.
 
         All peers left the previous exchange together. The straggler time is therefore the longest compute time since then, minus this
         peer's. That needs no synchronized clocks.
         """
-        sheet, busy = self.gain.sheet, max(time.monotonic() - self.met_at, 0.0)
+        sheet = self.gain.sheet
+        busy = max(time.monotonic() - self.met_at, 0.0)
         with sheet.on(f"link {what}"):
             answers = self._answers()
             longest = self.link.view.busy
@@ -360,34 +367,35 @@ class Exchanges:
             ClusterError: If this peer is fast-forwarding, and no remaining peer has the entry.
         """
         link = self.link
-        if link.is_open and (
-            link.is_due(will_exchange=will_exchange and self.is_exact)
-            or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
-        ):
+        is_report_due = link.is_due(will_exchange=will_exchange and self.is_exact)
+        is_behind = not self.is_exact or link.view.head >= position
+        if link.is_open and (is_report_due or (not self._has_received(position) and is_behind)):
             with self.inside():
                 self.ask("entry", position, kind=kind)
-                while link.view.state and not self._knows(position):
+                while link.view.state and not self._has_received(position):
                     self.ask("entry", position)
-            if not self.is_exact and not self._knows(position):
+            if not self.is_exact and not self._has_received(position):
                 raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         return link.entry(position)
 
     def lookup_reads(self) -> Entry | None:
         """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
-        position, number = self.reads_position, LAST + self._num_sums
-        if self.is_exact and not self._knows(position):  # it loaded the final state of a peer that may have left
+        position = self.reads_position
+        number = LAST + self._num_all_reduces
+        if self.is_exact and not self._has_received(position):  # it loaded the final state of a peer that may have left
             with self.inside():
                 self.ask("entry", position)
-        while not (self.is_exact or self._knows(position)) and self.link.is_open:
+        while not (self.is_exact or self._has_received(position)) and self.link.is_open:
             number = max((*position[:2], number), self.link.view.frontier)[2] + 1
             self.lookup((*position[:2], number))
         return self.link.entry(position)
 
     def wait_for(self, position: Position) -> Entry | None:
         """Wait for another peer to compute a forward pass for which this peer lacks memory. Return its entry, or None if none does."""
-        deadline, self.status = time.monotonic() + OTHERS_SECONDS, self.status._replace(lacks_memory=True)
+        deadline = time.monotonic() + OTHERS_SECONDS
+        self.status = self.status._replace(lacks_memory=True)
         try:
-            while not self._knows(position) and self.link.view.can_compute and time.monotonic() < deadline:
+            while not self._has_received(position) and self.link.view.can_compute and time.monotonic() < deadline:
                 with self.gain.sheet.on("waiting"):
                     time.sleep(REPORT_SECONDS)
                 self.ask("entry", position)
@@ -396,42 +404,39 @@ class Exchanges:
         entry = self.link.entry(position)
         return entry if entry is not None and entry.position == position else None
 
-    def _knows(self, position: Position) -> bool:
+    def _has_received(self, position: Position) -> bool:
         """Return whether this peer has received the entry at this position, or knows that there is none."""
         return position <= self.link.view.frontier or self.link.entry(position) is not None
 
     def is_open(self, position: Position) -> bool:
         """Return whether the entry at this position is still undecided, and this peer can contribute to it."""
-        return self.link.is_open and self.is_exact and not self._knows(position)
+        return self.link.is_open and self.is_exact and not self._has_received(position)
 
     def record(self, entry: Entry) -> None:
         """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
         if self.is_exact and self.link.is_open:
             self.link.outbox.append(encode(entry._replace(gap=self.gain.gap())))
-            if (
-                entry.fingerprint
-                and not self.drift.has_whole_call
-                and time.monotonic() > self._marked_at + MARK_SECONDS
-            ):
-                self._marked_at = time.monotonic()
+            is_comparison_due = time.monotonic() > self._fingerprint_sent_at + MARK_SECONDS
+            if entry.fingerprint and not self.drift.has_whole_call and is_comparison_due:
+                self._fingerprint_sent_at = time.monotonic()
                 self.link.outbox.append(encode(Mark(entry.position, entry.fingerprint)))
 
-    def begin(self, mark: Fingerprint, name: str) -> None:
-        """Wait for the other peers before the first training forward pass, and compare this peer's fingerprint `mark` with theirs."""
+    def begin(self, fingerprint: Fingerprint, name: str) -> None:
+        """Wait for the other peers before the first training forward pass, and compare fingerprints with them."""
         entry = self.lookup(START)
         if self.is_open(START):
-            self.ask("", START, Shards(START, name, mark))
+            self.ask("", START, Shards(START, name, fingerprint))
             self.met_at = time.monotonic()
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
             if self.link.view.can_resume:
-                self._resume(entry, mark, name)
+                self._resume(entry, fingerprint, name)
             else:
-                self.accepts(entry, name, lambda: mark, is_training=True)
+                self.accepts(entry, name, lambda: fingerprint, is_training=True)
 
-    def _resume(self, entry: Entry, mark: Fingerprint, name: str) -> None:
+    def _resume(self, entry: Entry, fingerprint: Fingerprint, name: str) -> None:
         """Start the fast-forward to a checkpoint. Raises ClusterError if the checkpoint's run started differently."""
-        cause = "inputs" if entry.name != name else mark.difference(entry.fingerprint or mark)
+        cause = "inputs" if entry.name != name else fingerprint.difference(entry.fingerprint or fingerprint)
         if cause:
             advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
             raise ClusterError(f"{OTHER_TRAINING.format(OTHER_BEGINNING[cause])}. {advice}", ExitCode.REFUSED)
@@ -464,64 +469,68 @@ class Exchanges:
         """
         return self._exchange(Shards(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results")
 
-    def add_up(self, total: Sum) -> Tensor | None:
+    def add_up(self, reduction: Sum) -> Tensor | None:
         """All-reduce a vector. If the cluster does not deliver the result, compute the contributions of all peers locally.
 
         Returns:
             The sum, which is valid until the next all-reduce. None if it is unavailable during a fast-forward.
         """
-        return self.add_up_at(self.next_sum(), total)
+        return self.add_up_at(self.next_sum(), reduction)
 
-    def try_to_add_up(self, total: Sum) -> tuple[Tensor | None, bool]:
+    def try_to_add_up(self, reduction: Sum) -> tuple[Tensor | None, bool]:
         """All-reduce a vector without the local fallback.
 
         Returns:
             The sum, or None if the cluster did not deliver it, and whether the sum includes this peer's latest contribution.
         """
-        vector = self.add_up_at(position := self.next_sum(), total, computes=False)
+        position = self.next_sum()
+        vector = self.add_up_at(position, reduction, computes=False)
         entry = self.link.entry(position)
         return vector, entry is not None and self.slot in entry.sources.values()
 
-    def add_up_at(self, position: Position, total: Sum, *, computes: bool = True) -> Tensor | None:
+    def add_up_at(self, position: Position, reduction: Sum, *, computes: bool = True) -> Tensor | None:
         """All-reduce a vector at an explicit position, and return the sum or None. `computes` enables the local fallback.
 
         A small vector is sent inside the messages. A large one is passed to the daemon in shared memory.
         """
-        is_small = 4 * total.size <= SMALL_BYTES
+        is_small = 4 * reduction.size <= SMALL_BYTES
         entry = self.lookup(position, will_exchange=True)
-        vector = None if is_small else self._shared_vector(total)
+        vector = None if is_small else self._shared_vector(reduction)
         if vector is None:
-            vector, entry = torch.empty(total.size, dtype=total.dtype, device="cpu"), entry if is_small else None
+            vector = torch.empty(reduction.size, dtype=reduction.dtype, device="cpu")
+            if not is_small:
+                entry = None
 
         def contribute(own: Shards) -> Shards:
             if not own.shards:
                 return own
-            total.fill(own.shards, vector)
+            reduction.fill(own.shards, vector)
             filled.update(own.shards)
             check = float(vector.sum())
-            is_finite = math.isfinite(check) if total.are_gradients else not math.isnan(check)
+            is_finite = math.isfinite(check) if reduction.are_gradients else not math.isnan(check)
             return own._replace(is_finite=is_finite, data=vector.numpy().tobytes() if is_small else b"")
 
-        has_vector, filled = False, set[int]()
+        has_vector = False
+        filled = set[int]()
         if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
-            shards = total.shards(position) if entry is None else total.shards(position)._replace(division={})
-            answer = self._exchange(shards, contribute, "gradients" if total.are_gradients else "results")
+            shards = reduction.shards(position) if entry is None else reduction.shards(position)._replace(division={})
+            answer = self._exchange(shards, contribute, "gradients" if reduction.are_gradients else "results")
             entry = answer if isinstance(answer, Entry) else None
             has_vector = self.link.view.has_vector
-        if entry is not None and self._accepts_sum(entry, total, has_sum=has_vector or bool(entry.data)):
+        if entry is not None and self._accepts_all_reduce(entry, reduction, has_sum=has_vector or bool(entry.data)):
             if has_vector:
                 return vector
-            if len(entry.data) == 4 * total.size:
+            if len(entry.data) == 4 * reduction.size:
                 return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
         if not (self.is_exact and computes):
             return None
-        self.gain.add_recomputed({owner: rows for owner, rows in total.rows.items() if owner not in filled})
-        total.fill(tuple(total.rows), vector)
+        self.gain.add_recomputed({owner: rows for owner, rows in reduction.rows.items() if owner not in filled})
+        reduction.fill(tuple(reduction.rows), vector)
         return vector
 
     def open_stream(
         self,
-        total: Sum,
+        reduction: Sum,
         group_size: int,
         *,
         takes_part: bool = True,
@@ -531,7 +540,7 @@ class Exchanges:
         """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `add_up`.
 
         Args:
-            total: Describes the vector.
+            reduction: Describes the vector.
             group_size: The number of peers on this host that the script can reach with torch.distributed.
             takes_part: False to decline the streamed all-reduce.
             offer: This peer's offer to join a process group across hosts.
@@ -539,46 +548,54 @@ class Exchanges:
         """
         position = self.next_sum()
         entry = self.lookup(position, will_exchange=True)
-        is_decided = entry is not None and entry.name == total.name and self.is_exact
-        if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
+        is_decided = entry is not None and entry.name == reduction.name and self.is_exact
+        if not (is_decided or self.is_open(position)):
             return None
-        own = (self.slot,) if self.slot in total.rows and takes_part and not is_decided else ()
-        self._send(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer))
+        vector = self._shared_vector(reduction)
+        if vector is None:
+            return None
+        own = (self.slot,) if self.slot in reduction.rows and takes_part and not is_decided else ()
+        self._send(
+            reduction.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer)
+        )
 
         @cache
         def role() -> Role | None:
-            self._meet("gradients")
+            self._await_exchange("gradients")
             self.gain.gap()
-            view, entry = self.link.view, self.link.entry(position)
+            view = self.link.view
+            entry = self.link.entry(position)
             if view.group is not None:
                 on_group(view.group)
-            has_sum = view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector))
+            has_sum = view.role or (
+                entry is not None and self._accepts_all_reduce(entry, reduction, has_sum=view.has_vector)
+            )
             return view.role if has_sum else None
 
         return Stream(vector, role)
 
-    def _shared_vector(self, total: Sum) -> Tensor | None:
+    def _shared_vector(self, reduction: Sum) -> Tensor | None:
         """Return a buffer that is shared with the daemon, or None. This peer leaves the cluster if the allocation fails."""
         try:
-            return self.link.vector(total.size, total.dtype) if self.link.is_open else None
+            return self.link.vector(reduction.size, reduction.dtype) if self.link.is_open else None
         except OSError as error:
             self.leave(f"can't share memory with its daemon: {error.strerror}")
             return None
 
-    def _accepts_sum(self, entry: Entry, total: Sum, *, has_sum: bool) -> bool:
+    def _accepts_all_reduce(self, entry: Entry, reduction: Sum, *, has_sum: bool) -> bool:
         """Return whether this peer can use a logged all-reduce. If the gradients are gone and the others are far ahead, fast-forward."""
-        if entry.name != total.name:
-            own, other = (name.partition(RATIO)[2] for name in (total.name, entry.name))
-            if own != other and self.is_exact and entry.name.split()[:2] == total.name.split()[:2]:
+        if entry.name != reduction.name:
+            own, other = (name.partition(RATIO)[2] for name in (reduction.name, entry.name))
+            if own != other and self.is_exact and entry.name.split()[:2] == reduction.name.split()[:2]:
                 self.leave(
                     "has a different value of --compress or --compress-ratio; use the same options on all peers",
                     differs=True,
                 )
             return False
-        if not self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients):
+        if not self.accepts(entry, reduction.name, lambda: reduction.fingerprint, is_training=reduction.are_gradients):
             return False
         view = self.link.view
-        if not has_sum and total.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):
+        if not has_sum and reduction.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):
             self.fall_behind()
         return has_sum
 
@@ -586,27 +603,29 @@ class Exchanges:
         self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]
     ) -> Entry | Whole | None:
         """Contribute this peer's shard, and any shards that the leader reassigns to it, until the leader decides the outcome."""
-        request: Compute | None = Compute(
-            shards.position, shards.division, (self.slot,) if self.slot in shards.division else ()
-        )
-        seconds, computed = shards.seconds, set[int]()
+        own_shards = (self.slot,) if self.slot in shards.division else ()
+        request: Compute | None = Compute(shards.position, shards.division, own_shards)
+        seconds = shards.seconds
+        computed = set[int]()
         while request is not None:
             self.gain.add_recomputed({owner: request.division[owner] for owner in set(request.shards) - computed})
             computed.update(request.shards)
             began = time.monotonic()
             own = contribute(shards._replace(division=request.division, shards=request.shards))
             self._send(own._replace(seconds=seconds + time.monotonic() - began))
-            answers = self._meet(waits_for)
-            if (whole := next((each for each in answers if isinstance(each, Whole)), None)) is not None:
-                return whole
-            request, seconds = next((each for each in answers if isinstance(each, Compute)), None), 0.0
+            answers = self._await_exchange(waits_for)
+            replicate = next((each for each in answers if isinstance(each, Whole)), None)
+            if replicate is not None:
+                return replicate
+            request = next((each for each in answers if isinstance(each, Compute)), None)
+            seconds = 0.0
         self.gain.gap()
         entry = self.link.entry(shards.position)
         return entry if entry is not None and entry.position == shards.position else None
 
     # mismatches between peers
 
-    def accepts(self, entry: Entry, name: str, mark: Callable[[], Fingerprint], *, is_training: bool) -> bool:
+    def accepts(self, entry: Entry, name: str, fingerprint: Callable[[], Fingerprint], *, is_training: bool) -> bool:
         """Return whether this peer can use a log entry for its current operation, and handle a mismatch.
 
         During training, numerical drift is repaired silently. After any other mismatch, this peer either copies the state of another
@@ -615,12 +634,12 @@ class Exchanges:
         Args:
             entry: The log entry.
             name: The name that this peer expects the entry to have.
-            mark: Returns this peer's fingerprint.
+            fingerprint: Returns this peer's fingerprint.
             is_training: Whether the operation belongs to training rather than evaluation.
         """
         if not self.is_exact or entry.fingerprint is None:
             return entry.name == name
-        own = mark()
+        own = fingerprint()
         cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
         if is_training and entry.is_sum and not (cause or self.status.stepped):
             self.drift.see_agreement()
@@ -629,7 +648,9 @@ class Exchanges:
             self.drift.source = source  # for example a moving average, which no training forward pass compares
         if not (cause and is_training):
             return not cause
-        is_first, has_copied = entry.position == START, bool(self.status.loaded) or self.drift.was_healed
+
+        is_first = entry.position == START
+        has_copied = bool(self.status.loaded) or self.drift.was_healed
         if self.drift.source == self.slot:  # this peer is no longer in the majority
             self.drift.source = None
         if not is_first and entry.name == name and self.drift.explains(own, entry.fingerprint):
@@ -639,27 +660,36 @@ class Exchanges:
                 self.drift.is_copying = bool(entry.sources)
                 self.fall_behind()
             return True
-        heals = (cause == "weights" and (self._adopts or not is_first) and entry.name == name) or has_copied
-        cause = "nan" if not own.is_finite else "labels" if cause == "inputs" and entry.is_sum else cause
+        may_replace_weights = self._adopts or not is_first
+        copy_may_help = (cause == "weights" and may_replace_weights and entry.name == name) or has_copied
+        if not own.is_finite:
+            cause = "nan"
+        elif cause == "inputs" and entry.is_sum:
+            cause = "labels"
         if is_first:
             cause = "start" if cause == "weights" else cause
         elif cause == "inputs" and entry.name == name and self.drift.has_whole_call:
             cause = "results"
-        difference = self._describe(cause, is_first=is_first)
-        self._strikes = [at for at in self._strikes if at + HEALED_CALLS > self.position[0]] + [self.position[0]]
-        if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
+        difference = self._describe_mismatch(cause, is_first=is_first)
+        self._recent_mismatches = [at for at in self._recent_mismatches if at + HEALED_CALLS > self.position[0]] + [
+            self.position[0]
+        ]
+        if copy_may_help and self.link.view.can_copy and len(self._recent_mismatches) <= MAX_STRIKES:
             if not is_first:
                 self.gain.set_problem(f"has {difference}", differs=True)
-                self._complain(f"has {difference}. It is excluded until it has copied the state of another peer")
+                self._announce_problem(
+                    f"has {difference}. It is excluded until it has copied the state of another peer"
+                )
             self.fall_behind()
             return entry.name == name
         advice = f". {OWN_CHECKPOINT}" if is_first else ""
         self.leave(f"has {difference}{advice}", is_right=not has_copied, differs=True)
         return False
 
-    def _describe(self, cause: str, *, is_first: bool) -> str:
+    def _describe_mismatch(self, cause: str, *, is_first: bool) -> str:
         """Return what differs on this peer, with the explanations that are still possible."""
-        sentences, is_data = [DIFFERENT[cause]], cause in ("inputs", "results", "labels")
+        sentences = [DIFFERENT[cause]]
+        is_data = cause in ("inputs", "results", "labels")
         if not is_first and (is_data or cause == "settings"):
             sentences.append(OWN_CLOCK)
         if is_data and (is_first or self.drift.has_accelerator):
@@ -684,27 +714,27 @@ class Exchanges:
         Raises:
             ClusterError: If the script can't continue alone with a correct result.
         """
-        goes_on = is_right and self.is_exact
-        sentence = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
+        continues_alone = is_right and self.is_exact
+        message = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if continues_alone else ''}"
         self.gain.set_problem(f"{why}. It has left the cluster", differs=differs)
         last = self.status._replace(position=self.position, is_exact=False, totals=self.gain.report()[1])
-        self.link.ask(last, Notice(sentence))
+        self.link.ask(last, Notice(message))
         self.link.close()
         self.gain.see(self.link.view)
         self.on_reply()
-        if not goes_on:
-            raise ClusterError(sentence, ExitCode.REFUSED)
-        print_notice(sentence)
+        if not continues_alone:
+            raise ClusterError(message, ExitCode.REFUSED)
+        print_notice(message)
 
-    def _complain(self, what: str) -> None:
+    def _announce_problem(self, what: str) -> None:
         self.announce(f"peer {self.slot} {what}")
 
-    def announce(self, sentence: str) -> None:
+    def announce(self, message: str) -> None:
         """Print a message on all peers."""
-        self.link.show(sentence)
-        self.link.outbox.append(encode(Notice(sentence)))
+        self.link.show(message)
+        self.link.outbox.append(encode(Notice(message)))
 
-    def _lose(self) -> None:
+    def _on_daemon_lost(self) -> None:
         """Continue alone after the connection to the daemon is lost. Raises ClusterError during a fast-forward."""
         if not self.is_exact:
             raise ClusterError(NO_WEIGHTS, ExitCode.LOST)

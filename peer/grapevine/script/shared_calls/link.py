@@ -58,14 +58,16 @@ class Link:
         self._on_lost = on_lost
         self._entries: dict[Position, Entry] = {}
         self._positions: list[Position] = []
-        self._memory, self._new_file = torch.zeros(0, dtype=torch.uint8, device="cpu"), ""
-        self._is_half, self._size = False, 0  # of the vector in that memory
-        self._num_summed = 0  # the completed elements of the streamed all-reduce, or FAILED
+        self._memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
+        self._new_file = ""
+        self._is_half = False  # whether the vector in that memory is bfloat16
+        self._size = 0  # its number of elements
+        self._num_reduced = 0  # the completed elements of the streamed all-reduce, or FAILED
         self._replied_at = 0.0
-        self._shown = ""
+        self._last_notice = ""
         self._number = 0  # the sequence number of the last request
         self.position: Position = ()  # the position in the last request
-        self._is_broken = False
+        self._is_broken = False  # set during each transfer, so it stays set if the transfer is interrupted
 
     @property
     def is_idle(self) -> bool:
@@ -85,9 +87,13 @@ class Link:
     def send(self, ask: Ask, *messages: Message) -> None:
         """Send a request with the outbox and these messages, without waiting. `answers` receives the reply."""
         if self.is_open and not self._is_broken:
-            data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
+            data = join([*self.outbox, *map(encode, messages)])
+            self.outbox = []
+            self._number += 1
             self.position = ask.position
-            file, self._new_file, cached = self._new_file, "", self.view.frontier
+            file = self._new_file
+            self._new_file = ""
+            cached = self.view.frontier
             with suppress(OSError):
                 self._send(
                     ask._replace(cached=cached, vector=file, is_half=self._is_half, number=self._number, data=data)
@@ -101,14 +107,18 @@ class Link:
         if not self.is_open or self.view.number == self._number:
             return []
         try:
-            while not (isinstance(view := self._receive(None), View) and view.number == self._number):
-                pass
+            while True:
+                view = self._receive(None)
+                if isinstance(view, View) and view.number == self._number:
+                    break
         except (EOFError, OSError):
             self.close()
             self._on_lost()
             return []
-        self.view, self._replied_at = view, time.monotonic()
-        self.has_stream, self._num_summed = view.role not in ("", "group"), 0
+        self.view = view
+        self._replied_at = time.monotonic()
+        self.has_stream = view.role not in ("", "group")
+        self._num_reduced = 0
         answers: list[Message] = []
         for message in map(decode, split(view.data)):
             if isinstance(message, Notice):
@@ -122,8 +132,8 @@ class Link:
 
     def show(self, sentence: str) -> None:
         """Print a notice, but only once if several peers send it."""
-        if sentence != self._shown:
-            self._shown = sentence
+        if sentence != self._last_notice:
+            self._last_notice = sentence
             print_notice(sentence)
 
     def _send(self, message: Message) -> None:
@@ -136,12 +146,14 @@ class Link:
         if not self._connection.poll(seconds):
             return None
         self._is_broken = True
-        data, self._is_broken = self._connection.recv_bytes(), False
+        data = self._connection.recv_bytes()
+        self._is_broken = False
         return decode(data)
 
     def send_progress(self, stop: int) -> None:
         """Report to the daemon that the first `stop` elements of the streamed vector are ready, unless the stream has ended."""
-        self.has_stream &= not self._is_broken
+        if self._is_broken:
+            self.has_stream = False
         if self.has_stream:
             with suppress(OSError):  # the next request notices it
                 self._send(Progress(stop))
@@ -156,9 +168,10 @@ class Link:
             if message is None:
                 break
             if isinstance(message, Progress):
-                self._num_summed, waits = message.stop, False
+                self._num_reduced = message.stop
+                waits = False
                 self.has_stream = FAILED < message.stop < self._size
-        return self._num_summed
+        return self._num_reduced
 
     def entry(self, position: Position) -> Entry | None:
         """Return the cached entry at this position or the first one nested in it, or None. Evict the entries of earlier events."""
@@ -172,15 +185,21 @@ class Link:
 
     def vector(self, size: int, dtype: torch.dtype) -> Tensor:
         """Return a float32 or bfloat16 buffer of `size` elements for the next all-reduce, shared with the daemon. Raises OSError."""
-        if (num_bytes := size * dtype.itemsize) > len(self._memory):
+        num_bytes = size * dtype.itemsize
+        if num_bytes > len(self._memory):
             path = make_file(num_bytes + 2)  # the daemon uses a multiple of four bytes
             with torch.inference_mode(False):
-                self._memory, self._new_file = map_vector(path, num_bytes, torch.uint8), str(path)
-        self._is_half, self._size = dtype is torch.bfloat16, size
+                self._memory = map_vector(path, num_bytes, torch.uint8)
+                self._new_file = str(path)
+        self._is_half = dtype is torch.bfloat16
+        self._size = size
         return self._memory[:num_bytes].view(dtype)
 
     def close(self) -> None:
-        self.is_open, self.has_stream, self._is_broken, self.view = False, False, False, View()
+        self.is_open = False
+        self.has_stream = False
+        self._is_broken = False
+        self.view = View()
         self._entries.clear()
         self._positions.clear()
         self._connection.close()

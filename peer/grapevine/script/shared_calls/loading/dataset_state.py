@@ -52,7 +52,8 @@ class DatasetState:
         while queue and len(seen) < MAX_OBJECTS:
             owner_path, owner = queue.popleft()
             for container, key in _members(owner):
-                path, value = f"{owner_path}.{key}", container[key]
+                path = f"{owner_path}.{key}"
+                value = container[key]
                 kind = type(value)
                 if issubclass(kind, (int, float, numpy.number, *_CONTAINERS)):
                     self._counters[path] = container, key

@@ -53,13 +53,13 @@ class Loaders:
     def active(self) -> Iterator[None]:
         """Apply the patch inside a `with` block."""
         try:
-            with patched(DataLoader, GET_ITERATOR, self._feeding):
+            with patched(DataLoader, GET_ITERATOR, self._wrap_get_iterator):
                 yield
         finally:
             if self._host is not None:
                 self._host.close()
 
-    def _feeding(self, make_iterator: Method) -> Method:
+    def _wrap_get_iterator(self, make_iterator: Method) -> Method:
         """Wrap the method that creates a DataLoader's iterator. Child processes and out-of-order loaders are left unchanged."""
 
         def new(loader: DataLoader[Any]) -> Any:
@@ -149,7 +149,8 @@ class BatchFeed:
 
     def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
         """Return the next batch of a loader without workers: a placeholder if it can be skipped, and otherwise the real batch."""
-        history, skipping = self._history, self._skipping()
+        history = self._history
+        skipping = self._skipping()
         self._num_fetched += 1
         if skipping is None or not (history.is_slow or skipping.is_behind):
             loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), is_described=False))
@@ -157,7 +158,8 @@ class BatchFeed:
             return pin(loaded.batch)
         key = self._key(self._num_fetched - 1, indices)
         logged = skipping.find(history, key)
-        if logged is not None and (skipped := skipping.skip(history, logged)) is not None:
+        skipped = None if logged is None else skipping.skip(history, logged)
+        if skipped is not None:
             batch, changes = skipped
             state_of(fetcher).restore(changes)  # at once, because the script uses the same generators
             if STREAM in changes:
@@ -196,7 +198,8 @@ class BatchFeed:
 
     def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
         """Return a batch from the log or from the host's first peer, or None if the loader's own worker must load it."""
-        task, history = self._tasks.get(number), self._history
+        task = self._tasks.get(number)
+        history = self._history
         if task is None or task.send is None:
             return None
         skipping = self._look_up(task)
@@ -204,12 +207,12 @@ class BatchFeed:
             if (skipped := skipping.skip(history, task.logged)) is None:
                 self._send(number, task)  # only this batch is checked
                 return None
-            self._pass_over(task, skipped[1])
+            self._cancel(task, skipped[1])
             return _Skipped(skipped[0])
         if self._host is not None and self._host.is_receiver and task.ticket is not None:
             loaded: Loaded | None = self._host.take(task.ticket, WAIT_SECONDS + WAIT_FACTOR * self._last_seconds)
             if loaded is not None:
-                self._pass_over(task, decode(loaded.changes))
+                self._cancel(task, decode(loaded.changes))
                 return loaded._replace(batch=pin(loaded.batch))
         history.is_substituted = False
         self._send_all()
@@ -217,7 +220,8 @@ class BatchFeed:
 
     def deliver(self, number: int, result: Loaded | _Skipped) -> Any:
         """Return the batch for the script. A real batch is also logged, and determines the expected source of the next ones."""
-        task, history = self._tasks.pop(number), self._history
+        task = self._tasks.pop(number)
+        history = self._history
         self._forget_before(number)
         is_published = False
         if self._host is not None and task.ticket is not None:
@@ -230,14 +234,16 @@ class BatchFeed:
             history.is_substituted = is_published
             if (skipping := self._look_up(task)) is not None:
                 skipping.see_loaded(history, task.key, result, task.logged)
-                history.is_substituted |= task.logged is not None and skipping.would_skip(history)
+                if task.logged is not None and skipping.would_skip(history):
+                    history.is_substituted = True
         return result.batch
 
     def _forget_before(self, number: int) -> None:
         """Drop the tasks that gave no batch, because the dataset raised an error or the worker's stream had ended."""
         for earlier in [each for each in self._tasks if each < number]:
             task = self._tasks.pop(earlier)
-            if task.logged is not None and (skipping := self._skipping()) is not None:
+            skipping = None if task.logged is None else self._skipping()
+            if skipping is not None:
                 skipping.see_difference(self._history)
 
     def _look_up(self, task: _Task) -> Skipping | None:
@@ -248,7 +254,7 @@ class BatchFeed:
             task.is_looked_up = True
         return skipping
 
-    def _pass_over(self, task: _Task, changes: dict[str, Any]) -> None:
+    def _cancel(self, task: _Task, changes: dict[str, Any]) -> None:
         """Cancel a task, and keep its state changes for the worker's next task."""
         task.send = None
         self._missed[task.worker] |= changes
@@ -264,11 +270,11 @@ class BatchFeed:
         destination = None
         if self._host is not None and task.ticket is not None:
             destination = self._host.destination(task.ticket, self._num_prefetched)
-        is_described = destination is not None or self._is_described(self._skipping())
+        is_described = destination is not None or self._needs_description(self._skipping())
         task.send((number, Request(task.indices, self._missed.pop(task.worker, {}), is_described, destination)))
         task.send = None
 
-    def _is_described(self, skipping: Skipping | None) -> bool:
+    def _needs_description(self, skipping: Skipping | None) -> bool:
         """Return whether a batch may be logged, or compared with the log."""
         history = self._history
         may_be_slow = history.is_slow or history.num_slow > 0 or not history.seconds

@@ -83,7 +83,7 @@ class HostBatches:
         # One integer for each process: how many batches the first one has consumed, and whether each other one is full.
         with os.fdopen(_open(self._paths[0], os.O_RDWR | os.O_CREAT), "r+b") as file:
             os.posix_fallocate(file.fileno(), 0, 8 * num_processes)
-            self._board = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+            self._shared_status = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
         self._num_requested = 0
         self._num_consumed = 0
         self._pending: WeakValueDictionary[int, Ticket] = WeakValueDictionary()
@@ -113,7 +113,7 @@ class HostBatches:
     def close(self) -> None:
         with self._changed:
             if self._socket is not None:
-                self._board[self._number] = True
+                self._shared_status[self._number] = True
                 self._socket.close()
             self._socket = None
             self._arrived.clear()
@@ -121,12 +121,13 @@ class HostBatches:
     def request(self, key: int) -> Ticket:
         """Register a batch whose indices the sampler has drawn. It is expected as long as the caller keeps the ticket."""
         self._num_requested += 1
-        self._pending[self._num_requested] = ticket = Ticket(self._num_requested, key)
+        ticket = Ticket(self._num_requested, key)
+        self._pending[self._num_requested] = ticket
         return ticket
 
     def destination(self, ticket: Ticket, num_prefetched: int) -> Destination | None:
         """Return where a worker should publish a batch, or None if this process is a receiver or no receiver has room."""
-        sockets = [path for number, path in enumerate(self._paths) if number and not self._board[number]]
+        sockets = [path for number, path in enumerate(self._paths) if number and not self._shared_status[number]]
         if self.is_receiver or not sockets:
             return None
         return Destination(ticket, sockets, (num_prefetched + 2) * len(self._paths))
@@ -136,7 +137,7 @@ class HostBatches:
         deadline = time.monotonic() + seconds
         with self._changed:
             while True:
-                is_passed = self._board[0] > self._num_consumed
+                is_passed = self._shared_status[0] > self._num_consumed
                 self._receive()
                 if ticket in self._arrived:
                     memory = self._arrived.pop(ticket)
@@ -156,7 +157,7 @@ class HostBatches:
         self._num_consumed += 1
         self._pending.pop(ticket.serial, None)
         if not self.is_receiver:
-            self._board[0] = self._num_consumed
+            self._shared_status[0] = self._num_consumed
             return
         with self._changed:
             for each in list(self._arrived):
@@ -191,7 +192,7 @@ class HostBatches:
                         os.close(descriptor)
                     self._recent.append(ticket)
         is_large = len(self._arrived) >= MAX_BATCHES or sum(map(len, self._arrived.values())) > MAX_BYTES
-        self._board[self._number] = is_large and len(self._arrived) > len(self._pending) + SPARE_BATCHES
+        self._shared_status[self._number] = is_large and len(self._arrived) > len(self._pending) + SPARE_BATCHES
 
 
 def publish(value: object, destination: Destination) -> None:

@@ -45,7 +45,7 @@ class Outline:
         self.classes: dict[str, type] = {}
         self._tensors: list[Tensor] = []
         self._blobs: list[bytes] = []
-        self._room = MAX_BYTES
+        self._bytes_left = MAX_BYTES
         self._checksum = 0  # of the values that are not tensors
         self._text = json.dumps(self._describe(value, 0), separators=(",", ":")).encode()
 
@@ -74,8 +74,13 @@ class Outline:
     def _describe(self, value: Any, depth: int) -> Any:
         """Return the JSON form of a value, and collect its tensors, binary data and classes."""
         kind: Any = type(value)
-        self._room -= value.nbytes if kind is numpy.ndarray else len(value) if kind in (str, bytes) else 8
-        if self._room < 0:
+        if kind is numpy.ndarray:
+            self._bytes_left -= value.nbytes
+        elif kind in (str, bytes):
+            self._bytes_left -= len(value)
+        else:
+            self._bytes_left -= 8
+        if self._bytes_left < 0:
             raise Unsupported(_TOO_LARGE)
         if value is None or kind in (bool, int, float, str):
             # The folder of a dataset can differ between hosts.
@@ -98,8 +103,10 @@ class Outline:
         self.classes[kind.__qualname__] = kind
         if isinstance(value, tuple) and not getattr(value, "__dict__", None):
             return ["namedtuple", kind.__qualname__, self._describe(tuple(value), depth + 1)]
-        if kind.__new__ is object.__new__ and type(attributes := object.__getstate__(value)) is dict:
-            return ["object", kind.__qualname__, self._describe(attributes, depth + 1)]
+        if kind.__new__ is object.__new__:
+            attributes = object.__getstate__(value)
+            if type(attributes) is dict:
+                return ["object", kind.__qualname__, self._describe(attributes, depth + 1)]
         raise Unsupported("tensors that are not dense CPU tensors" if kind is Tensor else f"{kind.__name__} objects")
 
     def _add_blob(self, data: bytes) -> int:

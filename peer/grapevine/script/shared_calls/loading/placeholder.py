@@ -84,12 +84,14 @@ class Placeholder(Tensor):
             origin = origin.combined(other.skipped_batch)
         if not origin.see_use():
             return result
-        if _selects(name, args):
+        if _has_data_dependent_shape(name, args):
             origin.reject("the script computes a shape from the values of its batches")
         if name in ("__setitem__", "__set__"):
             results = inputs[:1]
-        elif not results and name != "backward" and (name not in _LOGGED_READS or inputs[0].nbytes > EVALUATION_BYTES):
-            origin.reject(f"the script reads its batches with {name}()")
+        elif not results and name != "backward":
+            is_logged_read = name in _LOGGED_READS and inputs[0].nbytes <= EVALUATION_BYTES
+            if not is_logged_read:
+                origin.reject(f"the script reads its batches with {name}()")
         for each in results:
             if not each.dim():
                 continue
@@ -150,7 +152,7 @@ def tensors_in(value: object) -> list[Tensor]:
     return [tensor for each in value for tensor in tensors_in(each)] if isinstance(value, list | tuple) else []
 
 
-def _selects(name: str, args: Sequence[Any]) -> bool:
+def _has_data_dependent_shape(name: str, args: Sequence[Any]) -> bool:
     """Return whether the output shape of an operation depends on the values of its inputs."""
     if name == "__getitem__":
         return any(type(each) is Placeholder and each.dtype is torch.bool for each in tensors_in(args[1:]))

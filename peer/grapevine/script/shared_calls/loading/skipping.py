@@ -119,7 +119,7 @@ class Skipping:
         self._restart = restart
         self._is_first = is_first
         self._records: list[bytes] = []  # since the last event
-        self._room = MAX_ENTRY_BYTES
+        self._bytes_left = MAX_ENTRY_BYTES
         self._logged: dict[int, list[Loaded]] | None = None
         self._skipped_after: Position | None = None  # where a state was loaded before the last skip
         self._rejection: ClusterError | None = None
@@ -148,10 +148,10 @@ class Skipping:
             data = join([join([b"", join(self._records)])])  # the log never drops the first two parts of a result
             self.exchanges.record(Entry(self.exchanges.batches_position, "batches", data=data))
         self._records = []
-        self._room = MAX_ENTRY_BYTES
+        self._bytes_left = MAX_ENTRY_BYTES
         self._logged = None
-        if self.exchanges.position[0] < 3:
-            self._has_started_late |= self.is_behind
+        if self.exchanges.position[0] < 3 and self.is_behind:
+            self._has_started_late = True
         if self.exchanges.is_exact:
             self._patches.close()
 
@@ -169,9 +169,9 @@ class Skipping:
 
     def see_loaded(self, history: LoaderHistory, key: int, loaded: Loaded, logged: Loaded | None) -> None:
         """Log a real batch, and compare it with the log."""
-        if history.is_slow and loaded.outline and self.has_log and self._room > 0:
+        if history.is_slow and loaded.outline and self.has_log and self._bytes_left > 0:
             self._records.append(join([_HEADER.pack(key, loaded.checksum), loaded.changes, loaded.outline]))
-            self._room -= len(self._records[-1])
+            self._bytes_left -= len(self._records[-1])
         if logged is None:
             self._explain(history, self._refusal(history) or loaded.obstacle or "the log does not describe its batches")
         elif not loaded.outline:
@@ -245,7 +245,8 @@ class Skipping:
         self._skipped_after = exchanges.status.loaded
         history.num_skipped += 1
         # The state must be far enough ahead that the last batches before it are real ones.
-        if (lead := history.margin + 3) > exchanges.status.lead:
+        lead = history.margin + 3
+        if lead > exchanges.status.lead:
             exchanges.status = exchanges.status._replace(lead=lead)
         return batch, changes
 

@@ -19,10 +19,13 @@ SHORT_SECONDS: Final = 0.0125
 #: This many forward passes of a call signature are replicated while the peers time them and agree on a sharding plan.
 FIRST_CALLS: Final = 4
 #: `--compress` is suggested only if it leaves at most this fraction of the bytes.
-WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
+WORTH_COMPRESSING = 0.5
+#: An option is suggested only if it can raise the speedup by this factor.
+WORTH_SUGGESTING = 1.2
 #: With small batches or short steps, a category needs this fraction of the time to be reported ahead of script code and the optimizer.
 MIN_PART: Final = 0.05
 
+#: For each bottleneck, a message template with its cause and its fix.
 CURES: Final = {
     "loading": "every peer repeats this work{loading}",
     "optimizer": "every peer repeats the optimizer step; use larger batches, gradient accumulation, or a fused optimizer",
@@ -42,9 +45,9 @@ CURES: Final = {
     "saving": "this peer saves the training state for checkpoints or for peers that join late; raise --checkpoint-every",
     "again": "this peer recomputes samples, either for stragglers or because one forward pass has several backward passes",
 }
-_OF_PART: Final = {"script": "loading", "sharing": "short"}
+_BOTTLENECK_OF_CATEGORY: Final = {"script": "loading", "sharing": "short"}
 #: For a submodule, these bottlenecks are only symptoms. The cause is that the enclosing module can't be sharded.
-_OF_INNER: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
+_SUBMODULE_SYMPTOMS: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
 
 
 def whole_account(kind: Kind) -> str:
@@ -82,22 +85,28 @@ class Advice(NamedTuple):
         parts = parts_of(self.sums)
         main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
         whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
-        part = self._largest_part(parts, whole)
+        part = self._largest_category(parts, whole)
         kind = whole if part == "whole" else main
-        causes = {"whole": self._why_whole, "shards": self._why_shards, "link": self._why_link}
-        name = causes[part](kind) if part in causes else _OF_PART.get(part, part)
+        causes = {
+            "whole": self._diagnose_replication,
+            "shards": self._diagnose_slow_shards,
+            "link": self._diagnose_communication,
+        }
+        name = causes[part](kind) if part in causes else _BOTTLENECK_OF_CATEGORY.get(part, part)
         if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
             name = "saving"
         outer = self._checked_variant(kind.outer or kind)
-        is_hidden = name in _OF_INNER or (name, part) == ("trials", "whole")
+        is_symptom = name in _SUBMODULE_SYMPTOMS or (name, part) == ("trials", "whole")
         # If sharding the submodules already gives a good speedup, report the ordinary bottleneck.
-        if is_hidden and self._why_whole(outer) == "whole" and (part == "whole" or self.gain < WORTH_SUGGESTING):
+        if (
+            is_symptom
+            and self._diagnose_replication(outer) == "whole"
+            and (part == "whole" or self.gain < WORTH_SUGGESTING)
+        ):
             name, kind = "whole", outer
         share = parts[part] / self.sums["all"]
-        return (
-            name,
-            f"{share:.0%} of the step time goes to {'the ' if part == 'optimizer' else ''}{TIME_PARTS[part]}: {self._cure(name, kind)}",
-        )
+        label = "the optimizer" if part == "optimizer" else TIME_PARTS[part]
+        return name, f"{share:.0%} of the step time goes to {label}: {self._format_advice(name, kind)}"
 
     def _checked_variant(self, kind: Kind) -> Kind:
         """Return the call signature whose shardability check represents `kind`.
@@ -110,12 +119,12 @@ class Advice(NamedTuple):
             return checked[0]
         return kind
 
-    def _largest_part(self, parts: dict[str, float], whole: Kind) -> str:
+    def _largest_category(self, parts: dict[str, float], whole: Kind) -> str:
         """Return the time category with the largest possible saving. `whole` is the signature with the most replicated time."""
         savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
         savings["shards"] -= self.sums["alone"] / self.num_machines
         # Batches too small for the default engine are also too small for --split loader. Very short steps benefit from neither.
-        is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
+        is_small = parts["whole"] > parts["shards"] and self._diagnose_replication(whole) in ("norm", "rows")
         if is_small or self._has_short_steps:
             others = savings | {"script": 0.0, "optimizer": 0.0}
             savings = others if max(others.values()) >= MIN_PART * self.sums["all"] else savings
@@ -125,19 +134,18 @@ class Advice(NamedTuple):
     def _has_short_steps(self) -> bool:
         return self.sums["all"] < SHORT_SECONDS * self.sums["steps"]
 
-    def _cure(self, name: str, kind: Kind) -> str:
+    def _format_advice(self, name: str, kind: Kind) -> str:
         """Return the message for the bottleneck `name`, filled in with the measurements of a call signature."""
         costs = kind.costs
+        is_training = costs.factor > 1 or costs.trained_bytes
         return CURES[name].format(
-            label=kind.label
-            if costs.factor > 1 or costs.trained_bytes
-            else f"{kind.label} in generation or evaluation",
+            label=kind.label if is_training else f"{kind.label} in generation or evaluation",
             milliseconds=1000 * costs.seconds,
             results=costs.result_bytes / max(costs.num_shared, 1) / 1e6,
             gradients=costs.trained_bytes / 1e6,
             slowdown=1 / costs.efficiency,
-            fewer_bytes=self._fewer_bytes(kind),
-            loading=self._faster_loading(),
+            fewer_bytes=self._all_reduce_advice(kind),
+            loading=self._loading_advice(),
             split="use --split loader" if self.sums["loader"] else "split each batch with grapevine.part",
             round_trip=1000 * self.round_trip,
             min_rows=self.min_batch_norm,
@@ -146,23 +154,23 @@ class Advice(NamedTuple):
             else kind.recipe and kind.recipe.obstacle,
         )
 
-    def _faster_loading(self) -> str:
+    def _loading_advice(self) -> str:
         """Return advice on data loading if `--split loader` would save enough time, and otherwise an empty string.
 
         Only the time in DataLoaders counts, because every peer repeats the remaining script code with any engine, as with DDP.
         """
-        seconds, loader = self.sums["all"], self.sums["loader"]
+        seconds = self.sums["all"]
+        loader = self.sums["loader"]
         if self._has_short_steps or seconds < WORTH_SUGGESTING * (seconds - loader * (1 - 1 / self.num_machines)):
             return ""
         return f", and waits for a DataLoader {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
-    def _why_whole(self, kind: Kind) -> str:
+    def _diagnose_replication(self, kind: Kind) -> str:
         """Return the key of the bottleneck that explains why a call signature is replicated."""
         unsharded = [each for each in self.kinds if each.label == kind.label and each.recipe and each.recipe.obstacle]
         last_step = max(each.last_step for each in unsharded) if kind in unsharded else kind.last_step
-        if (
-            last_step < FIRST_CALLS < self.steps
-        ):  # it only occurred at the start, like the forward passes of a Trainer's first step
+        # Some signatures occur only at the start, such as those in the first step of a Trainer.
+        if last_step < FIRST_CALLS < self.steps:
             return "trials"
         if kind.recipe is None or kind.is_unchecked:
             return "trials"
@@ -174,37 +182,40 @@ class Advice(NamedTuple):
         has_few_bytes = obstacle == "short" or (obstacle == "gradients" and kind.costs.trained_bytes <= LARGE_BYTES)
         if has_few_bytes and is_latency_bound(kind.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
             return "latency"
-        if obstacle == "short" and _is_flat(kind):
+        if obstacle == "short" and _has_inefficient_shards(kind):
             return "flat"
-        return _too_few(kind) if obstacle == "rows" else obstacle
+        return _small_batch_bottleneck(kind) if obstacle == "rows" else obstacle
 
-    def _why_shards(self, kind: Kind) -> str:
+    def _diagnose_slow_shards(self, kind: Kind) -> str:
         """Return the key of the bottleneck that explains why the shards of N peers take more than 1/N of the unsharded time."""
-        sums, team = self.sums, self.plan.teams.get(kind.number)
+        sums = self.sums
+        team = self.plan.teams.get(kind.number)
         excess = sums["shards"] - sums["alone"] / self.num_machines
         if sums["shards again"] > excess:
             return "again"
         if sums["inefficient"] > excess / 2:
             return "flat"
         if kind.recipe is not None and kind.costs.rows < self.num_machines * min_rows(kind, self.min_batch_norm):
-            return _too_few(kind)
+            return _small_batch_bottleneck(kind)
         return "late" if team and len(team) < self.num_machines - 1 else "slower"
 
-    def _why_link(self, kind: Kind) -> str:
+    def _diagnose_communication(self, kind: Kind) -> str:
         """Return the key of the bottleneck that explains the communication time."""
-        further_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
-        num_round_trips = (ROUND_TRIPS + further_exchanges) * self.sums["steps"]
+        extra_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
+        num_round_trips = (ROUND_TRIPS + extra_exchanges) * self.sums["steps"]
         if is_latency_bound(parts_of(self.sums)["link"], self.round_trip, num_round_trips):
             return "latency"
-        costs, are_gradients = kind.costs, self.sums["link gradients"] > self.sums["link results"]
+        costs = kind.costs
+        are_gradients = self.sums["link gradients"] > self.sums["link results"]
         if are_gradients:
             return "gradients" if costs.trained_bytes > SMALL_BYTES else "short"
         return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
 
-    def _fewer_bytes(self, kind: Kind) -> str:
+    def _all_reduce_advice(self, kind: Kind) -> str:
         """Return the fix for a slow all-reduce: `--compress` with its estimated speedup if that helps, and otherwise larger batches."""
-        sums, saved = self.sums, self.sums["link gradients"] * (1 - kind.compressed)
-        for account in {whole_account(each) for each in self.kinds if self._why_whole(each) == "gradients"}:
+        sums = self.sums
+        saved = self.sums["link gradients"] * (1 - kind.compressed)
+        for account in {whole_account(each) for each in self.kinds if self._diagnose_replication(each) == "gradients"}:
             saved += sums[account] * (1 - 1 / self.num_machines)
         gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)
         if not self.is_remote or kind.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
@@ -218,12 +229,12 @@ def min_rows(kind: Kind, min_batch_norm: int) -> int:
     return max(kind.recipe.min_rows, min_batch_norm if kind.recipe.normalizes else 1)
 
 
-def _too_few(kind: Kind) -> str:
+def _small_batch_bottleneck(kind: Kind) -> str:
     """Return the key of the bottleneck for batches that are too small to shard."""
     return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"
 
 
-def _is_flat(kind: Kind) -> bool:
+def _has_inefficient_shards(kind: Kind) -> bool:
     """Return whether the sharded passes lost more time to inefficient small shards than to communication and overhead."""
     parts = parts_of(kind.costs.laps.shared_accounts)
     return parts["shards"] * (1 - kind.costs.efficiency) > parts["sharing"] + parts["link"]

@@ -33,10 +33,12 @@ class Bypass:
     """
 
     def __init__(self) -> None:
-        self.is_allowed = self.is_active = False
+        self.is_allowed = False
+        self.is_active = False
         self._recent: deque[float] = deque(maxlen=NUM_LAPS)
         self._first_seconds = 0.0  # the step time when the bypass started
-        self._idle_seconds = self._overhead = 0.0
+        self._idle_seconds = 0.0
+        self._overhead = 0.0
         self._balance = 0  # steps alone, minus IDLE_FACTOR for each sharded step
 
     def add(self, step: Step, overhead: float, *, needs_others: bool) -> None:

@@ -67,42 +67,41 @@ def explain(
     """
     if len({len(each) for each in denominators}) > 1:
         return None
-    ways = [Count()]
+    rules = [Count()]
     for argument in cuts:
         leaf = leaves[argument]
-        values = (
-            {*PADDING, *compared}
-            if not leaf.is_floating_point()
-            else {0}
-            if bool(((leaf == 0) | (leaf == 1)).all())
-            else ()
-        )
-        ways += [Count(argument, value, first) for value in values for first in range(min(leaf.dim(), 2))]
-    counted = {way: way.of(leaves, cuts) for way in ways}
-    found = {}
-    for place, (whole, first, second) in enumerate(zip(*denominators, strict=True)):
-        if whole == first == second:
+        if not leaf.is_floating_point():
+            values = {*PADDING, *compared}
+        elif bool(((leaf == 0) | (leaf == 1)).all()):  # a mask
+            values = {0}
+        else:
             continue
-        found[place] = frozenset(
-            way
-            for way, rows in counted.items()
+        rules += [Count(argument, value, first) for value in values for first in range(min(leaf.dim(), 2))]
+    counted = {rule: rule.of(leaves, cuts) for rule in rules}
+    found = {}
+    for index, (full, first, second) in enumerate(zip(*denominators, strict=True)):
+        if full == first == second:
+            continue
+        found[index] = frozenset(
+            rule
+            for rule, rows in counted.items()
             if rows.sum()
-            and math.isclose(first * float(rows.sum()), whole * float(rows[:split].sum()), rel_tol=1e-5)
-            and math.isclose(second * float(rows.sum()), whole * float(rows[split:].sum()), rel_tol=1e-5)
+            and math.isclose(first * float(rows.sum()), full * float(rows[:split].sum()), rel_tol=1e-5)
+            and math.isclose(second * float(rows.sum()), full * float(rows[split:].sum()), rel_tol=1e-5)
         )
     return found if all(found.values()) else None
 
 
 def narrow(old: Counts, new: Counts) -> Counts | None:
     """Return the counting rules that fit both checks, or None if no rule remains for one of the denominators."""
-    both = {place: ways & old.get(place, ways) for place, ways in new.items()}
+    both = {index: rules & old.get(index, rules) for index, rules in new.items()}
     return {**old, **both} if all(both.values()) else None
 
 
 def weights_of(counts: Counts, leaves: Sequence[Any], cuts: Mapping[int, int]) -> tuple[Tensor, Tensor]:
     """Return the weight of each sample in a mean, and how much the counting rules disagree about it. Both have shape [batch size]."""
-    ways = sorted(frozenset().union(*counts.values())) or [Count()]
-    counted = torch.stack([way.of(leaves, cuts) for way in ways])
+    rules = sorted(frozenset().union(*counts.values())) or [Count()]
+    counted = torch.stack([rule.of(leaves, cuts) for rule in rules])
     weights = counted / counted.sum(1, keepdim=True).clamp(min=1)
     # If one rule counts all samples equally, the samples that are outliers under another rule distinguish the two.
     relative = counted / counted.amax(1, keepdim=True).clamp(min=1)

@@ -19,7 +19,7 @@ MAX_SIGNALS: Final = 1024
 
 
 @dataclass
-class _Signal:
+class _WatchedValue:
     """A watched value whose change can trigger a check.
 
     Attributes:
@@ -46,35 +46,43 @@ class Doubts:
 
     def __init__(self) -> None:
         self.is_urgent = False
-        self._switches: set[int] = set()
-        self._signals: dict[Hashable, _Signal] = {}
+        self._checked_options: set[int] = set()
+        self._watched: dict[Hashable, _WatchedValue] = {}
         self._has_changed = False
-        self._last_call = 0
-        self.trial_seconds = self._computed = 0.0
+        self._last_checked_call = 0
+        self.trial_seconds = 0.0
+        self._computed_at_check = 0.0
 
     def see_switches(self, switches: int) -> None:
         """Require a check if this combination of options, given as a hash, has not passed one yet."""
-        if switches not in self._switches and len(self._switches) < MAX_SWITCHES:
+        if switches not in self._checked_options and len(self._checked_options) < MAX_SWITCHES:
             self.is_urgent = True
 
     def see(self, call: int, values: Mapping[Hashable, object]) -> None:
         """Update the watched values, and require a check if one changed after it had been stable."""
         for name, value in values.items():
-            if (signal := self._signals.get(name)) is None:
-                if len(self._signals) < MAX_SIGNALS:
-                    self._signals[name] = _Signal(value, call)
-            elif signal.value != value:
-                if call - signal.since >= signal.patience and call != self._last_call:
-                    self.is_urgent, signal.patience = True, 4 * signal.patience or 2
-                signal.value, signal.since, self._has_changed = value, call, True
+            if (watched := self._watched.get(name)) is None:
+                if len(self._watched) < MAX_SIGNALS:
+                    self._watched[name] = _WatchedValue(value, call)
+            elif watched.value != value:
+                if call - watched.since >= watched.patience and call != self._last_checked_call:
+                    self.is_urgent = True
+                    watched.patience = 4 * watched.patience or 2
+                watched.value = value
+                watched.since = call
+                self._has_changed = True
 
     def is_due(self, call: int, computed: float) -> bool:
         """Return whether this forward pass needs a check. `computed` is the total compute time of the shards so far, in seconds."""
-        if self.is_urgent or call == self._last_call:
+        if self.is_urgent or call == self._last_checked_call:
             return self.is_urgent
-        can_pay = (computed - self._computed) * (BUDGET if self._has_changed else BUDGET / 2) >= self.trial_seconds
-        # Round numbers make all machines choose the same calls, so that they don't wait for each other in turn.
-        return can_pay and not call % (1 << (call - self._last_call).bit_length() - 1)
+        fraction = BUDGET if self._has_changed else BUDGET / 2
+        is_affordable = (computed - self._computed_at_check) * fraction >= self.trial_seconds
+        if not is_affordable:
+            return False
+        # Multiples of a power of two make all peers check in the same forward pass, so they don't wait for each other in turn.
+        interval = 1 << ((call - self._last_checked_call).bit_length() - 1)
+        return call % interval == 0
 
     def add_trial(self, call: int, computed: float, seconds: float, switches: int | None, *, is_same: bool) -> None:
         """Record a completed shardability check.
@@ -86,6 +94,12 @@ class Doubts:
             switches: The hash of the options that passed, or None if the check failed.
             is_same: Whether the model is sharded as after the previous check. Otherwise, earlier options must be checked again.
         """
-        self._switches = (self._switches if is_same else set()) | ({switches} if switches is not None else set())
-        self._last_call, self._computed, self.trial_seconds = call, computed, seconds
-        self.is_urgent = self._has_changed = False
+        if not is_same:
+            self._checked_options.clear()
+        if switches is not None:
+            self._checked_options.add(switches)
+        self._last_checked_call = call
+        self._computed_at_check = computed
+        self.trial_seconds = seconds
+        self.is_urgent = False
+        self._has_changed = False

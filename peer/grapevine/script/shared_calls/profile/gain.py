@@ -28,7 +28,7 @@ from grapevine.system.own_process import print_notice
 Sums: TypeAlias = defaultdict[str, float]
 
 #: The page and the metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
-NUM_MARKS: Final = 4
+NUM_SNAPSHOTS: Final = 4
 MARK_SECONDS: Final = 10.0
 #: The costs of at most this many call signatures are reported to the daemon, at this interval.
 MAX_KINDS: Final = 64
@@ -37,7 +37,7 @@ COSTS_SECONDS: Final = 0.2
 NEWS_STEPS: Final = 4
 LONG_NEWS_SECONDS: Final = 20.0
 #: The time categories that a run on a single machine would not have.
-OF_CLUSTER: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
+CLUSTER_CATEGORIES: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
 
 
 class Gain:
@@ -61,7 +61,8 @@ class Gain:
         self.steps = 0
         self.loss = math.nan
         self.num_machines = 1
-        self.min_batch_norm = self.num_local = 1
+        self.min_batch_norm = 1
+        self.num_local = 1
         self.sheet = Timesheet()
         self.timer = StepTimer(TimeBudget(time.monotonic()))
         self.bypass = Bypass()
@@ -77,12 +78,12 @@ class Gain:
         self._at_timed = self._sums.copy()  # the totals at the last step that was passed to the timer
         self._at_first = self._sums.copy()  # the totals at the end of the first step
         self._open_calls: list[Kind] = []
-        self._marks = deque([self._sums.copy()], NUM_MARKS)  # snapshots of the totals for the sliding window
+        self._snapshots = deque([self._sums.copy()], NUM_SNAPSHOTS)  # snapshots of the totals for the sliding window
         self._totals = Totals()
         self._counted = 0.0  # the compute seconds since `begin` that were already reported
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
-        self._news_at = math.inf
+        self._advise_at = math.inf  # when to print advice; inf: never, NaN: not scheduled yet
         self._first_step = 0  # the measurement begins again after a fast-forward
 
     # measurements
@@ -91,10 +92,12 @@ class Gain:
         """Start measuring, or restart after a fast-forward."""
         self._began_at = self._logged_at = time.monotonic()
         self.sheet.enter("script")
-        self._first_step, self._before = self.steps, self.sheet.read()
+        self._first_step = self.steps
+        self._before = self.sheet.read()
         self._sums.clear()
         self._at_step, self._at_timed, self._at_first = (self._sums.copy() for _ in range(3))
-        self._marks, self._counted = deque([self._sums.copy()], NUM_MARKS), 0.0
+        self._snapshots = deque([self._sums.copy()], NUM_SNAPSHOTS)
+        self._counted = 0.0
         if self._totals.differs:  # resolved, because this peer loaded the state of another one
             self.set_problem("", differs=False)
         for kind in self.kinds:
@@ -103,7 +106,9 @@ class Gain:
     def interrupt(self) -> None:
         """Pause the measurement until `begin`, because fast-forwarded steps do not reflect the speedup."""
         self.sheet.enter("fast_forward")
-        self._began_at, self._news_at = None, self._news_at if self._news_at == math.inf else math.nan
+        self._began_at = None
+        if self._advise_at != math.inf:
+            self._advise_at = math.nan
 
     def add(self, name: str, amount: float) -> None:
         """Increase a counter.
@@ -124,25 +129,26 @@ class Gain:
     @contextmanager
     def calling(self, kind: Kind, work: int) -> Iterator[None]:
         """Time a `with` block as one forward pass of this call signature, with `work` input elements."""
-        began, around = time.monotonic(), self._open_calls
-        if around:
-            kind.outer = next((each for each in around if each.recipe is not None and each.recipe.obstacle), None)
-        around.append(kind)
+        began = time.monotonic()
+        enclosing = self._open_calls
+        if enclosing:
+            kind.outer = next((each for each in enclosing if each.recipe is not None and each.recipe.obstacle), None)
+        enclosing.append(kind)
         try:
             with self.sheet.also_in(kind.costs.laps.accounts), self.sheet.on("sharing"):
                 yield
         finally:
-            around.pop()
-            if not around and kind.is_in_step:
+            enclosing.pop()
+            if not enclosing and kind.is_in_step:
                 self.add("work", work)
-            elif not around:
+            elif not enclosing:
                 self.add("evaluations", 1)
                 if kind.recipe is not None and not kind.recipe.obstacle:
                     self.add("evaluation", time.monotonic() - began)
 
     def add_sharded(self, kind: Kind) -> None:
         """Record that a forward pass was sharded. Occasional evaluations are not counted."""
-        self.add("sharded calls", kind.is_in_step)
+        self.add("sharded calls", 1 if kind.is_in_step else 0)
 
     @contextmanager
     def computing_again(self, rows: int) -> Iterator[None]:
@@ -155,7 +161,8 @@ class Gain:
         """Record that this peer computed `own` of the `total` samples of a forward pass."""
         self.add("own rows", own)
         self.add("rows", total)
-        self._totals = self._totals._replace(samples=self._totals.samples + own * is_training)
+        if is_training:
+            self._totals = self._totals._replace(samples=self._totals.samples + own)
 
     def add_recomputed(self, rows: Mapping[int, int]) -> None:
         """Record the samples that this peer computes in place of other peers. `rows` maps each peer to a number of samples."""
@@ -169,7 +176,8 @@ class Gain:
 
     def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
         """Record that this peer computed a shard, which is `fraction` of the batch, in `seconds`."""
-        speeds, costs = self._view.plan.teams.get(kind.number, {}), kind.costs
+        speeds = self._view.plan.teams.get(kind.number, {})
+        costs = kind.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
         self.add("alone", seconds / fraction * relative * costs.efficiency)
         self.add("own work", seconds * relative * costs.efficiency)
@@ -180,8 +188,11 @@ class Gain:
 
         The time is attributed to the step's replicated call signatures in proportion to their forward times.
         """
-        forward, self._backward = sum(self.whole_calls.values()), self._backward + seconds
-        for kind, own in self.whole_calls.items() if forward else ():
+        forward = sum(self.whole_calls.values())
+        self._backward += seconds
+        if not forward:
+            return
+        for kind, own in self.whole_calls.items():
             kind.costs.laps.accounts["whole"] += seconds * own / forward
             kind.costs.whole_backward = self._backward / forward
 
@@ -192,7 +203,8 @@ class Gain:
 
     def gap(self) -> float:
         """Return the seconds since the previous log entry, and start timing the next interval."""
-        before, self._logged_at = self._logged_at, time.monotonic()
+        before = self._logged_at
+        self._logged_at = time.monotonic()
         return self._logged_at - before
 
     def step(self) -> None:
@@ -203,7 +215,8 @@ class Gain:
             seconds = time.monotonic() - self._began_at - self._sums["all"]
             self.add("all", seconds)
             self.add("steps", 1)
-            self.add("incomplete", seconds * (self._view.num_machines < self.num_machines))
+            is_peer_missing = self._view.num_machines < self.num_machines
+            self.add("incomplete", seconds if is_peer_missing else 0.0)
             self._at_step = self._sums | {name: now - self._before[name] for name, now in self.sheet.read().items()}
             if self.steps <= self._first_step + 1:
                 self._at_first = self._at_step
@@ -215,15 +228,27 @@ class Gain:
         """Pass the step that just ended to the step timer and the bypass policy."""
         step = _increase(self._at_timed, self._at_step)
         has_company = self.num_local > 1 and (self._view.plan.is_worth or step["replies with company"] > 0)
-        way: Way = "sharded" if step["sharded calls"] else "replicated" if has_company else "alone"
+        way: Way
+        if step["sharded calls"]:
+            way = "sharded"
+        elif has_company:
+            way = "replicated"
+        else:
+            way = "alone"
         timed = Step(
-            way, step["all"], _alone(step), step["work"], step["trials"], step["evaluations"] > 0, step["evaluation"]
+            way,
+            step["all"],
+            _single_machine_seconds(step),
+            step["work"],
+            step["trials"],
+            step["evaluations"] > 0,
+            step["evaluation"],
         )
         self.timer.add(timed)
         needs_others = self._view.num_machines > self.num_local or self.timer.evaluation_share >= EVALUATION_SHARE
         self.bypass.add(timed, step["sharing"], needs_others=needs_others)
         for sums in (self._sums, self._at_step):
-            sums["sharded work"] += step["work"] * (way == "sharded")
+            sums["sharded work"] += step["work"] if way == "sharded" else 0.0
         self._at_timed = self._at_step | {"last step": self.steps}
 
     def step_cost(self) -> StepCost:
@@ -233,27 +258,30 @@ class Gain:
 
     def see(self, view: View) -> None:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
-        self._view, now = view, time.monotonic()
-        self.add("replies with company", view.plan.is_worth)
+        self._view = view
+        now = time.monotonic()
+        self.add("replies with company", 1 if view.plan.is_worth else 0)
         self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
             known = self._obstacles | view.plan.obstacles
             self._obstacles = {kind.number: known[kind.number] for kind in self.kinds if kind.number in known}
         if view.num_machines > self.num_machines:
-            self.num_machines, self._news_at = view.num_machines, math.nan
-        if math.isnan(self._news_at) and self._began_at is not None:
-            self._news_at = now + NEWS_SECONDS
-        if now > self._news_at:
+            self.num_machines = view.num_machines
+            self._advise_at = math.nan
+        if math.isnan(self._advise_at) and self._began_at is not None:
+            self._advise_at = now + NEWS_SECONDS
+        if now > self._advise_at:
             self._advise(now)
 
     def _advise(self, now: float) -> None:
         """Print once why the speedup is poor. The first step and a phase dominated by checks are ignored as unrepresentative."""
-        sums, self._news_at = _increase(self._at_first, self._at_step), now + COSTS_SECONDS
+        sums = _increase(self._at_first, self._at_step)
+        self._advise_at = now + COSTS_SECONDS
         if sums["all"] > (NEWS_SECONDS if sums["steps"] >= NEWS_STEPS else LONG_NEWS_SECONDS):
-            limit, reason = self._limit(sums)
-            self._news_at = now + NEWS_SECONDS if limit == "trials" else math.inf
+            limit, reason = self._bottleneck(sums)
+            self._advise_at = now + NEWS_SECONDS if limit == "trials" else math.inf
             if reason and limit != "trials":
-                print_notice("; ".join(gain_sentences(self._gain(sums), self.num_machines, reason)))
+                print_notice("; ".join(gain_sentences(self._speedup(sums), self.num_machines, reason)))
 
     def report(self) -> tuple[dict[int, Cost] | None, Totals]:
         """Return the costs per call signature and the script's totals, for the daemon. The costs are None if no update is due."""
@@ -263,28 +291,27 @@ class Gain:
         if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
             return None, self._totals
         self._reported_at = time.monotonic()
-        divisible = [
+        shardable = [
             kind for kind in self.kinds if kind.recipe is not None and not (kind.recipe.obstacle or kind.is_whole)
         ]
-        divisible.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
+        shardable.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
         costs = {
             kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)._replace(
                 label=kind.label, is_in_step=kind.is_in_step
             )
-            for kind in divisible[:MAX_KINDS]
+            for kind in shardable[:MAX_KINDS]
         }
         parts = parts_of(self._at_step)
         computing = self._at_step["all"] - parts["waiting"] - parts["link"]
-        seconds, self._counted = (
-            self._totals.seconds + max(computing - self._counted, 0.0),
-            max(computing, self._counted),
-        )
-        limit, reason = self._limit(recent := self._recent())
+        seconds = self._totals.seconds + max(computing - self._counted, 0.0)
+        self._counted = max(computing, self._counted)
+        recent = self._recent()
+        limit, reason = self._bottleneck(recent)
         self._totals = self._totals._replace(
             steps=self.steps,
             seconds=seconds,
             loss=self.loss,
-            gain=self._gain(recent),
+            gain=self._speedup(recent),
             limit=limit,
             reason=reason,
             milliseconds=tuple(int(1000 * each) for each in parts_of(self.sheet.read()).values() if self.kinds),
@@ -294,9 +321,9 @@ class Gain:
     def _recent(self) -> Sums:
         """Return the increase of the totals over about the last 30 seconds, or over the last few steps if these take longer."""
         now = self._at_step.copy()
-        if now["all"] >= self._marks[-1]["all"] + MARK_SECONDS:
-            self._marks.append(now)
-        return _increase(self._marks[0], now)
+        if now["all"] >= self._snapshots[-1]["all"] + MARK_SECONDS:
+            self._snapshots.append(now)
+        return _increase(self._snapshots[0], now)
 
     def report_at_once(self) -> None:
         """Make the next `report` return fresh values, regardless of the reporting interval."""
@@ -310,10 +337,10 @@ class Gain:
     @property
     def gain(self) -> float:
         """The speedup from the first step to the last: the estimated time of the fastest peer alone, divided by the measured time."""
-        return self._gain(self._at_step)
+        return self._speedup(self._at_step)
 
-    def _gain(self, sums: Sums) -> float:
-        alone = _alone(sums) - self.timer.overestimate * sums["sharded work"]
+    def _speedup(self, sums: Sums) -> float:
+        alone = _single_machine_seconds(sums) - self.timer.overestimate * sums["sharded work"]
         return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0
 
     @property
@@ -325,22 +352,23 @@ class Gain:
         sums = self._sums | _increase(self._before, accounts)
         sums["all"] = time.monotonic() - self._began_at
         earlier = parts_of(self._before)
-        return (self._gain(sums) - 1) * sums["all"] - self._before["start waiting"] - earlier["trials"]
+        return (self._speedup(sums) - 1) * sums["all"] - self._before["start waiting"] - earlier["trials"]
 
     def reason(self) -> str:
         """Return a message with the bottleneck and its fix, or an empty string if the speedup is good."""
-        return self._limit(self._at_step)[1]
+        return self._bottleneck(self._at_step)[1]
 
-    def _limit(self, sums: Sums) -> tuple[str, str]:
+    def _bottleneck(self, sums: Sums) -> tuple[str, str]:
         """Return the bottleneck's key in `CURES` and its message, or two empty strings if the speedup is good."""
-        if not is_poor(self._gain(sums), self.num_machines) or not sums["all"] or not self.kinds:
+        if not is_poor(self._speedup(sums), self.num_machines) or not sums["all"] or not self.kinds:
             return "", ""
         if sums["incomplete"] > (1 - GOOD) * sums["all"]:
             return "late", CURES["late"]
-        plan, is_remote = self._view.plan._replace(obstacles=self._obstacles), self.num_machines > self.num_local
+        plan = self._view.plan._replace(obstacles=self._obstacles)
+        is_remote = self.num_machines > self.num_local
         return Advice(
             sums,
-            self._gain(sums),
+            self._speedup(sums),
             self.steps,
             self.kinds,
             plan,
@@ -355,12 +383,12 @@ class Gain:
         sums = self._at_step
         num_steps = self.steps - self._first_step
         before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
-        yield before + self._steps_sentence(num_steps)
+        yield before + self._steps_message(num_steps)
         if self.num_machines > 1 and sums["all"]:
             yield from gain_sentences(self.gain, self.num_machines, self.reason())
         yield describe(parts_of(self.sheet.read()))
 
-    def _steps_sentence(self, num_steps: int) -> str:
+    def _steps_message(self, num_steps: int) -> str:
         """Return the message with the number of steps and this peer's share of the work.
 
         The share is normally counted in samples. But samples of different modules are not comparable, so it is counted in compute
@@ -380,10 +408,10 @@ def _increase(before: Sums, after: Sums) -> Sums:
     return defaultdict(float, {name: value - before.get(name, 0.0) for name, value in after.items()})
 
 
-def _alone(sums: Sums) -> float:
+def _single_machine_seconds(sums: Sums) -> float:
     """Estimate how many seconds the fastest peer would have needed alone."""
     parts = parts_of(sums)
-    alone = sums["all"] - sum(parts[name] for name in OF_CLUSTER) + sums["alone"]
+    alone = sums["all"] - sum(parts[name] for name in CLUSTER_CATEGORIES) + sums["alone"]
     alone -= sums["uploading"] - sums["sharing upload"]  # the categories omit an all-reduce's first upload
     # On a single machine, the CPU launches the optimizer step while the device still runs the backward pass.
     alone -= min(sums["launching"], sums["alone"] / 2)

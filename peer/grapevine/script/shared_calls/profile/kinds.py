@@ -48,14 +48,24 @@ class Costs:
     """
 
     def __init__(self) -> None:
-        self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = self.max_rows = 0
-        self.num_sums = self.num_exchanges = self.result_bytes = self.gradient_bytes = 0.0
-        self.forward = self.backward = 0.0
+        self.rows = 0
+        self.work = 0
+        self.trained_bytes = 0
+        self.num_calls = 0
+        self.num_shared = 0
+        self.max_rows = 0
+        self.num_sums = 0.0
+        self.num_exchanges = 0.0
+        self.result_bytes = 0.0
+        self.gradient_bytes = 0.0
+        self.forward = 0.0
+        self.backward = 0.0
         self.laps = Laps()
         self.whole_backward = 0.0
-        self._whole: deque[float] = deque(maxlen=NUM_RATES)
-        self._shards: deque[float] = deque(maxlen=NUM_RATES)
-        self._shard_at, self._num_whole = 0.0, 0  # when the last shard has ended, and the whole calls since
+        self._replicated_rates: deque[float] = deque(maxlen=NUM_RATES)
+        self._shard_rates: deque[float] = deque(maxlen=NUM_RATES)
+        self._shard_at = 0.0  # when the last shard ended
+        self._num_replicated = 0  # replicated forward passes since then
         self.efficiency = 1.0
         self._is_measured = False
 
@@ -66,33 +76,35 @@ class Costs:
 
     def add_whole(self, work: float, seconds: float) -> None:
         """Record the duration of a replicated forward pass. Several in a row discard the outdated shard rates."""
-        self._whole.append(work / max(seconds, 1e-7))
-        self._is_measured = len(self._whole) > 1 or seconds > LONG_SECONDS
-        self._num_whole += 1
-        if self._num_whole >= NUM_RATES:
-            self._shards.clear()
+        self._replicated_rates.append(work / max(seconds, 1e-7))
+        self._is_measured = len(self._replicated_rates) > 1 or seconds > LONG_SECONDS
+        self._num_replicated += 1
+        if self._num_replicated >= NUM_RATES:
+            self._shard_rates.clear()
 
     def add_shard(self, work: float, seconds: float) -> None:
         """Record the duration of a forward pass on this peer's shard."""
         if time.monotonic() > self._shard_at + DOUBT_SECONDS:
-            self._shards.clear()
-        self._shards.append(work / max(seconds, 1e-7))
-        self._shard_at, self.forward = time.monotonic(), self.forward + seconds
-        self._num_whole = 0
+            self._shard_rates.clear()
+        self._shard_rates.append(work / max(seconds, 1e-7))
+        self._shard_at = time.monotonic()
+        self.forward = self.forward + seconds
+        self._num_replicated = 0
         if (rate := self.shard_rate) and self.whole_rate:
             self.efficiency = min(rate / self.whole_rate, 1.0)
 
     @property
     def whole_rate(self) -> float:
         """The best recent rate on full batches, or 0 if it is unknown."""
-        return max(self._whole) if self._is_measured else 0.0
+        return max(self._replicated_rates) if self._is_measured else 0.0
 
     @property
     def shard_rate(self) -> float:
         """The median recent rate on shards. It is 0 until three are measured, because a new input shape is slow at first."""
-        if len(self._shards) < 3:
+        if len(self._shard_rates) < 3:
             return 0.0
-        return median(self._shards) * 2 ** min((time.monotonic() - self._shard_at) // DOUBT_SECONDS, 10)
+        idle_periods = (time.monotonic() - self._shard_at) // DOUBT_SECONDS
+        return median(self._shard_rates) * 2 ** min(idle_periods, 10)
 
     @property
     def factor(self) -> float:
@@ -113,14 +125,14 @@ class Costs:
 
     def _obstacle(self, result_bytes: float) -> Obstacle:
         """Return the bottleneck that cost the sharded passes the most time."""
-        accounts, lost = self.laps.shared_accounts, defaultdict[Obstacle, float](float)
-        lost["short"], lost["waiting"] = (
-            accounts["sharing"] + accounts["shards"] * (1 - self.efficiency),
-            accounts["waiting"],
-        )
+        accounts = self.laps.shared_accounts
+        lost = defaultdict[Obstacle, float](float)
+        lost["short"] = accounts["sharing"] + accounts["shards"] * (1 - self.efficiency)
+        lost["waiting"] = accounts["waiting"]
         lost["results" if result_bytes > SMALL_BYTES else "short"] += accounts["link results"]
         lost["gradients" if self.trained_bytes > SMALL_BYTES else "short"] += accounts["link gradients"]
-        lost["codec"], lost["again"] = accounts["codec"], accounts["shards again"]
+        lost["codec"] = accounts["codec"]
+        lost["again"] = accounts["shards again"]
         return max(lost, key=lost.__getitem__)
 
     def report(self, min_rows: int, steps: int) -> Cost:
@@ -131,16 +143,17 @@ class Costs:
             steps: The optimizer steps since the first forward pass. One all-reduce per step is assumed until one is measured.
         """
         if count := self.num_shared:
-            exchanges, results, gradients = (
-                (self.num_exchanges + self.num_sums) / count,
-                self.result_bytes / count,
-                self.gradient_bytes / count,
-            )
+            exchanges = (self.num_exchanges + self.num_sums) / count
+            results = self.result_bytes / count
+            gradients = self.gradient_bytes / count
         else:
-            exchanges, results, gradients = 1.0, self.result_bytes, 0.0
+            exchanges = 1.0
+            results = self.result_bytes
+            gradients = 0.0
         if self.trained_bytes and not self.num_sums:
             sums = min(max(steps, 1) / max(self.num_calls, 1), 1.0)
-            exchanges, gradients = exchanges + sums, sums * self.trained_bytes
+            exchanges = exchanges + sums
+            gradients = sums * self.trained_bytes
         return Cost(
             self.rows,
             min_rows,
@@ -189,7 +202,7 @@ class Kind:
         self.doubts = Doubts()
         self.untried_step: int | None = None
         self.draws: bool | None = None
-        self._pause = 1  # forward passes between the next failed check and its retry
+        self._retry_delay = 1  # forward passes between the next failed check and its retry
         self.inventory: ReusableInventory | None = None  # cached during a fast-forward
         self.was_tried_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
         self.is_whole = False
@@ -204,8 +217,10 @@ class Kind:
         if step != self.last_step or not is_training:
             self.costs.laps.end()
         self.costs.add_call(rows, work)
-        self._num_steps += step != self.last_step
-        self.is_in_step = is_training or (self._num_steps > 1 and 2 * self._num_steps > step - self.first_step + 1)
+        if step != self.last_step:
+            self._num_steps += 1
+        is_in_most_steps = self._num_steps > 1 and 2 * self._num_steps > step - self.first_step + 1
+        self.is_in_step = is_training or is_in_most_steps
         self.last_step = step
 
     @property
@@ -224,9 +239,11 @@ class Kind:
         A failure that may be temporary, such as a cache being filled, is rechecked at growing intervals. A dependency between samples
         is final, because it could recur unnoticed.
         """
-        self.recipe, self.due = recipe, math.inf
+        self.recipe = recipe
+        self.due = math.inf
         if recipe.obstacle not in ("", MIXES, ONE_ROW, ARGUMENTS):
-            self.due, self._pause = self.costs.num_calls + self._pause, 4 * self._pause
+            self.due = self.costs.num_calls + self._retry_delay
+            self._retry_delay = 4 * self._retry_delay
         if self.draws is None and recipe.form is not None:
             self.draws = recipe.draws
 

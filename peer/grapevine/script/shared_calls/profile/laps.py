@@ -32,18 +32,20 @@ class Laps:
     """
 
     def __init__(self) -> None:
-        self.accounts, self.shared_accounts = defaultdict[str, float](float), defaultdict[str, float](float)
+        self.accounts = defaultdict[str, float](float)
+        self.shared_accounts = defaultdict[str, float](float)
         self.paces = defaultdict[Way, float](float)
-        self.count = self.num_shared = 0
+        self.count = 0
+        self.num_shared = 0
         self.is_warm = False
         self._work = defaultdict[Way, float](float)
-        self._way: Way | None = None  # the mode of the last interval
-        self._measured: Way | None = None  # the mode of the last measured interval
-        self._run: deque[float] = deque(maxlen=NUM_LAPS)  # seconds per input element in that mode
+        self._last_mode: Way | None = None  # the mode of the last interval
+        self._measured_mode: Way | None = None  # the mode of the last measured interval
+        self._recent: deque[float] = deque(maxlen=NUM_LAPS)  # seconds per input element in that mode
 
-    def add(self, way: Way, work: float) -> None:
+    def add(self, mode: Way, work: float) -> None:
         """Add a forward pass with `work` input elements to the current interval."""
-        self._work[way] += work
+        self._work[mode] += work
 
     def skip(self) -> None:
         """Exclude the current interval from the measurement."""
@@ -52,24 +54,28 @@ class Laps:
     def end(self) -> None:
         """End the current interval. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         if self._work:
-            way: Way = min(self._work, key=get_args(Way).index)
-            self.count, self.num_shared = self.count + 1, self.num_shared + (way in ("shared", "logged"))
-            if way == self._way:
-                self._measure(way)
-            self._way = way
+            mode: Way = min(self._work, key=get_args(Way).index)
+            self.count += 1
+            if mode in ("shared", "logged"):
+                self.num_shared += 1
+            if mode == self._last_mode:
+                self._measure(mode)
+            self._last_mode = mode
         self._work.clear()
         self.accounts.clear()
 
-    def _measure(self, way: Way) -> None:
+    def _measure(self, mode: Way) -> None:
         """Update the median of this mode with the current interval."""
         for other in ("trials", "script", "optimizer"):  # a forward pass can wait for earlier work on its device
             self.accounts.pop(other, None)
-        if way != self._measured:
-            self._measured = way
-            self._run.clear()
-        self._run.append(sum(self.accounts.values()) / sum(self._work.values()))
-        if len(self._run) + 1 >= (SHARED_LAPS if way == "shared" else WHOLE_LAPS):
-            self.paces[way] = sorted(self._run)[(len(self._run) - 1) // 2]
-            self.is_warm |= way == "whole" and self.num_shared > 0
-        for account, seconds in self.accounts.items() if way == "shared" else ():
-            self.shared_accounts[account] += seconds
+        if mode != self._measured_mode:
+            self._measured_mode = mode
+            self._recent.clear()
+        self._recent.append(sum(self.accounts.values()) / sum(self._work.values()))
+        if len(self._recent) + 1 >= (SHARED_LAPS if mode == "shared" else WHOLE_LAPS):
+            self.paces[mode] = sorted(self._recent)[(len(self._recent) - 1) // 2]
+            if mode == "whole" and self.num_shared > 0:
+                self.is_warm = True
+        if mode == "shared":
+            for account, seconds in self.accounts.items():
+                self.shared_accounts[account] += seconds

@@ -51,7 +51,7 @@ class Step(NamedTuple):
     evaluation: float = 0.0
 
 
-class _Pace(NamedTuple):
+class _MedianTiming(NamedTuple):
     """The medians of `Step.seconds` and `Step.estimate` per input element, over `num_steps` steps."""
 
     seconds: float
@@ -70,42 +70,48 @@ class StepTimer:
     def __init__(self, budget: TimeBudget) -> None:
         self.budget = budget
         self.thread_ratio = 1.0
-        self._paces: dict[Way, _Pace] = {}
-        self._run: deque[Step] = deque(maxlen=NUM_LAPS)  # the last measured steps, all in the same mode
-        self._way: Way | None = None  # the mode of the last step
+        self._paces: dict[Way, _MedianTiming] = {}
+        self._recent: deque[Step] = deque(maxlen=NUM_LAPS)  # the last measured steps, all in the same mode
+        self._last_mode: Way | None = None  # the mode of the last step
         self._is_warm = False  # whether unsharded steps were measured after sharded ones
-        self._num_steps = self._num_sharded = 0
-        self._elapsed = self._evaluation = 0.0
+        self._num_steps = 0
+        self._num_sharded = 0
+        self._elapsed = 0.0
+        self._evaluation = 0.0
 
     def add(self, step: Step) -> None:
         """Record a step. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         self._num_steps += 1
-        self._num_sharded += step.way == "sharded"
+        if step.way == "sharded":
+            self._num_sharded += 1
         self._elapsed += step.seconds
         self._evaluation += step.evaluation
-        self._pay(step)
-        if step.way == self._way and not step.is_unusual and step.checks <= CHECKS * step.seconds:
+        self._charge_budget(step)
+        if step.way == self._last_mode and not step.is_unusual and step.checks <= CHECKS * step.seconds:
             self._measure(step)
-        self._way = step.way
+        self._last_mode = step.way
 
-    def _pay(self, step: Step) -> None:
+    def _charge_budget(self, step: Step) -> None:
         """Charge the time that the step has lost to the budget, or refund what it has saved."""
-        if step.way != "alone" and not step.is_unusual and (pace := self._unsharded_pace()):
+        if step.way == "alone" or step.is_unusual:
+            return
+        if pace := self._unsharded_pace():
             self.budget.lose(self._elapsed, step.seconds - step.checks - pace * step.work)
 
     def _measure(self, step: Step) -> None:
         """Update the medians of the step's mode."""
-        if self._run and self._run[-1].way != step.way:
-            self._run.clear()
-        self._run.append(step)
-        if len(self._run) + 1 < (SHARED_LAPS if step.way == "sharded" else WHOLE_LAPS):
+        if self._recent and self._recent[-1].way != step.way:
+            self._recent.clear()
+        self._recent.append(step)
+        if len(self._recent) + 1 < (SHARED_LAPS if step.way == "sharded" else WHOLE_LAPS):
             return
-        self._paces[step.way] = _Pace(
-            median_low((each.seconds - each.checks) / each.work for each in self._run),
-            median_low(each.estimate / each.work for each in self._run),
-            len(self._run),
+        self._paces[step.way] = _MedianTiming(
+            median_low((each.seconds - each.checks) / each.work for each in self._recent),
+            median_low(each.estimate / each.work for each in self._recent),
+            len(self._recent),
         )
-        self._is_warm |= step.way != "sharded" and self._num_sharded > 0 and len(self._run) >= WARM_STEPS
+        if step.way != "sharded" and self._num_sharded > 0 and len(self._recent) >= WARM_STEPS:
+            self._is_warm = True
         if step.way == "alone":
             self._paces.pop("replicated", None)
 
@@ -118,7 +124,7 @@ class StepTimer:
 
     def cost(self, *, has_company: bool) -> StepCost:
         """Return the step timings for the leader. `has_company` is whether this host runs other peers."""
-        work = self._run[-1].work if self._run else 0.0
+        work = self._recent[-1].work if self._recent else 0.0
         replicated = work * self._unsharded_pace()
         sharded = work * self._paces["sharded"].seconds if "sharded" in self._paces else 0.0
         evaluation = self.evaluation_share
@@ -137,7 +143,8 @@ class StepTimer:
     @property
     def overestimate(self) -> float:
         """The seconds per input element by which `Step.estimate` of a sharded step exceeds that of a step alone."""
-        sharded, alone = self._paces.get("sharded"), self._paces.get("alone")
+        sharded = self._paces.get("sharded")
+        alone = self._paces.get("alone")
         if sharded is None or alone is None or alone.num_steps < RELIABLE_STEPS:
             return 0.0
         return max(sharded.estimate - alone.estimate, 0.0)

@@ -25,7 +25,7 @@ from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import Offer, Position
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
-from grapevine.script.shared_calls.recovery.healing import heal
+from grapevine.script.shared_calls.recovery.healing import repair_drift
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
 from grapevine.script.shared_calls.recovery.reads import Reads
 from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
@@ -60,7 +60,8 @@ class Used(Generic[T]):
         self._by_id: dict[int, weakref.ref[Any]] = {}
 
     def add(self, used: T) -> None:
-        if (known := self._by_id.get(id(used))) is None or known() is not used:
+        known = self._by_id.get(id(used))
+        if known is None or known() is not used:
             self._by_id[id(used)] = weakref.ref(used)
             self._all.append(self._by_id[id(used)])
 
@@ -99,7 +100,9 @@ class FastForward:
         self.on_resume: Callable[[Any], object] = lambda values: None
         self.before_load: Callable[[], object] = lambda: None
         self.accepts_changes = False
-        self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
+        self.optimizers = Used[Optimizer]()
+        self.modules = Used[nn.Module]()
+        self.scalers = Used[GradScaler]()
         self.has_all_weights = True
         self.reads = Reads(exchanges, lambda: not exchanges.is_exact or self._follows_end)
         exchanges.before_event.append(self.reads.flush)
@@ -109,7 +112,7 @@ class FastForward:
         self._state: dict[str, Any] | None = None  # received, but not loaded yet
         self._final: dict[str, Any] | None = None  # a loaded final state, kept until the script continues
         self._versions = 0  # the sum of the parameters' version counters after the last step
-        self._held: object = None  # keeps objects alive that another peer may need after the script drops them
+        self._kept_alive: object = None  # keeps objects alive that another peer may need after the script drops them
         self._first_settings: list[float] | None = None  # the optimizer options at the first step
         self._progress: ProgressBar | None = None
 
@@ -149,13 +152,14 @@ class FastForward:
         """Read the state if the daemon's reply delivered one, and update the progress bar."""
         view = self._exchanges.link.view
         if view.state:
-            self._state = _read(Path(view.state))
+            self._state = _read_state_file(Path(view.state))
             self.reads.is_logged = self._state is None or "variables" in self._state
         self.reads.is_lenient = self.accepts_changes
         self._show_progress()
 
     def _show_progress(self) -> None:
-        exchanges, done = self._exchanges, self._exchanges.gain.steps
+        exchanges = self._exchanges
+        done = self._exchanges.gain.steps
         if self._progress is None or done < 3:  # the first steps are slow
             return
         if self._state is not None:
@@ -174,17 +178,20 @@ class FastForward:
         self.optimizers.add(optimizer)
         self._copy_if_scope_has_grown()
         if self._first_settings is None:
-            self._first_settings = own = [*settings_of(optimizer.param_groups)]
+            settings = [*settings_of(optimizer.param_groups)]
+            self._first_settings = settings
             if self._exchanges.link.view.can_resume and self._state is not None:
                 self.on_checkpoint(self._state["values"])
             is_checked = self._exchanges.link.view.can_resume and not self.accepts_changes
-            if is_checked and self._state is not None and self._state["first settings"] not in (None, own):
+            if is_checked and self._state is not None and self._state["first settings"] not in (None, settings):
                 raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Repair any drift after an optimizer step, and then load or save the state if that is due."""
-        exchanges, self._final, self._follows_end = self._exchanges, None, False
-        heal(exchanges, self.training, optimizer)
+        exchanges = self._exchanges
+        self._final = None
+        self._follows_end = False
+        repair_drift(exchanges, self.training, optimizer)
         position = exchanges.next_position()
         if not exchanges.is_exact:
             # Wait, because this may be the last step, and the code after the training loop needs the trained weights.
@@ -197,7 +204,9 @@ class FastForward:
             exchanges.settings = settings_of(optimizer.param_groups)
             exchanges.status = exchanges.status._replace(stepped=position)
             self._versions = _versions(self.optimizers.alive())
-            self._held = (self.optimizers.alive(), self.modules.alive()) if exchanges.link.view.is_needed else None
+            self._kept_alive = (
+                (self.optimizers.alive(), self.modules.alive()) if exchanges.link.view.is_needed else None
+            )
             self._save_if_due(position)
 
     def before_call(self, position: Position, *, is_between_passes: bool) -> None:
@@ -214,7 +223,8 @@ class FastForward:
     def renew(self) -> None:
         """Load a final state again, so that updates after the last step, such as a moving average, are not applied twice."""
         if self._final is not None:
-            final, self._final = self._final, None
+            final = self._final
+            self._final = None
             restore_state(self.training, final)
 
     def finish(self) -> None:
@@ -228,9 +238,10 @@ class FastForward:
         while exchanges.link.view.save_after is not None:
             optimizers = self.optimizers.alive()
             is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and exchanges.is_exact
-            offer, file = (
-                self._save(exchanges.status.stepped, is_final=True) if is_unchanged else (Offer((), 0, True), "")
-            )
+            if is_unchanged:
+                offer, file = self._save(exchanges.status.stepped, is_final=True)
+            else:
+                offer, file = Offer((), 0, True), ""
             with exchanges.gain.sheet.on("waiting"):
                 exchanges.ask("end", end, offer, saved=file)
 
@@ -251,20 +262,22 @@ class FastForward:
 
     def _save_if_due(self, position: Position) -> None:
         exchanges = self._exchanges
-        if (after := exchanges.link.view.save_after) is not None and after <= position:
+        after = exchanges.link.view.save_after
+        if after is not None and after <= position:
             with exchanges.inside("sharing state"):
                 offer, file = self._save(position, is_final=False)
                 exchanges.ask("", position, offer, saved=file)
 
     def _save(self, position: Position, *, is_final: bool) -> tuple[Offer, str]:
         """Write the state to a file for the daemon, and return its description and its path. The path is empty if saving failed."""
-        began, (sources, values) = time.monotonic(), self.describe()
+        began = time.monotonic()
+        sources, values = self.describe()
         steps = self._exchanges.gain.steps
-        facts = {"position": position, "is_final": is_final, "steps": steps, "values": values}
+        metadata = {"position": position, "is_final": is_final, "steps": steps, "values": values}
         variables = [] if is_final else [(path, each.detach()) for path, each in small_tensors().items()]
-        facts |= {"first settings": self._first_settings, "variables": variables}
+        metadata |= {"first settings": self._first_settings, "variables": variables}
         try:
-            packed = pack_tree(facts | read_state(self.training, is_final=is_final))
+            packed = pack_tree(metadata | read_state(self.training, is_final=is_final))
             path = make_file(packed.numel())
             path.write_bytes(packed.numpy().data)
         except (StateError, BadSnapshot, OSError) as error:
@@ -279,7 +292,8 @@ class FastForward:
         Raises:
             ClusterError: If the state does not match this script.
         """
-        exchanges, state = self._exchanges, self._state
+        exchanges = self._exchanges
+        state = self._state
         if state is None or state["position"] > position:
             return
         self._state = None
@@ -295,8 +309,10 @@ class FastForward:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
-        exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position, lead=0)
-        self._follows_end, exchanges.has_zeros = state["is_final"], False
+        exchanges.is_exact = True
+        exchanges.status = exchanges.status._replace(loaded=position, lead=0)
+        self._follows_end = state["is_final"]
+        exchanges.has_zeros = False
         self._final = state if state["is_final"] else None
         for kind in exchanges.gain.kinds:
             if kind.recipe and not kind.is_unchecked and (kind.recipe.obstacle or kind.was_tried_on_zeros):
@@ -311,7 +327,7 @@ class FastForward:
         print_notice(f"this peer fast-forwarded to step {exchanges.gain.steps} and loaded the weights from {source}")
 
 
-def _read(path: Path) -> dict[str, Any] | None:
+def _read_state_file(path: Path) -> dict[str, Any] | None:
     """Read a state from a file, and delete the file. Return None if it is invalid; the daemon then fetches another one later."""
     try:
         state = unpack_tree(path.read_bytes())

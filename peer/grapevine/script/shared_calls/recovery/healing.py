@@ -27,10 +27,11 @@ from grapevine.system.torch_internals import tree_leaves
 MAX_COPIES: Final = 4
 
 
-def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
+def repair_drift(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
     """Send or receive the weights after an optimizer step, if a peer has drifted. If they do not arrive, fast-forward instead."""
     drift = exchanges.drift
-    source, drift.source = drift.source, None
+    source = drift.source
+    drift.source = None
     if not (exchanges.is_exact and exchanges.link.is_open):
         return
     optimizers = [each for each in training.optimizers if each is not None]
@@ -38,7 +39,7 @@ def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
     if source is None:
         return
     with exchanges.inside(), torch.no_grad():
-        has_arrived = _broadcast(exchanges, source, _changing(optimizers, training.modules))
+        has_arrived = _broadcast(exchanges, source, _tensors_that_can_drift(optimizers, training.modules))
     if source != exchanges.slot:
         drift.was_healed = True
         if not has_arrived and exchanges.link.view.can_copy:
@@ -46,7 +47,7 @@ def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
             exchanges.fall_behind()
 
 
-def _changing(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> list[Tensor]:
+def _tensors_that_can_drift(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> list[Tensor]:
     """Return the tensors that can drift, without duplicates. This includes frozen copies of trained weights, but no counters."""
     trained = [
         each
@@ -72,21 +73,24 @@ def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> 
     """Overwrite the tensors with their values on the peer `source`. Return whether this peer received them."""
     if exchanges.is_nested or not tensors or not all(can_travel(each) and each.itemsize <= 4 for each in tensors):
         return False
-    sizes, is_own = [each.numel() for each in tensors], False
+    sizes = [each.numel() for each in tensors]
+    is_filled_locally = False
 
     def fill(_: Sequence[int], vector: Tensor) -> None:
-        nonlocal is_own
-        is_own = True
-        for part, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
-            part.view(each.shape).copy_(each)
+        nonlocal is_filled_locally
+        is_filled_locally = True
+        for chunk, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
+            chunk.view(each.shape).copy_(each)
 
     # This position renumbers no other all-reduce, so uninvolved peers can skip it. The name keeps the vector out of checkpoints.
-    position, name = (*exchanges.position[:2], 2 * LAST), f"{GRADIENTS} healed {number_of(sizes)}"
+    position = (*exchanges.position[:2], 2 * LAST)
+    name = f"{GRADIENTS} healed {number_of(sizes)}"
     vector = exchanges.add_up_at(position, Sum(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill))
     entry = exchanges.link.entry(position)
-    if is_own or vector is None or entry is None or entry.sources != {source: source}:
+    if is_filled_locally or vector is None or entry is None or entry.sources != {source: source}:
         return False
-    for part, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
-        if not torch.equal(value := part.view(each.shape).to(each), each):  # a constant can be in read-only memory
+    for chunk, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
+        value = chunk.view(each.shape).to(each)
+        if not torch.equal(value, each):  # a constant can be in read-only memory
             overwrite(each, value)
     return True

@@ -29,12 +29,14 @@ def are_legacy(keys: Iterable[str]) -> bool:
 
 def legacy_key(method: str, caller: FrameType, logged: Container[str]) -> str | None:
     """Return the logged key for a call of this method of a tensor, if there is one."""
-    path, line = caller.f_code.co_filename, caller.f_lineno
+    path = caller.f_code.co_filename
+    line = caller.f_lineno
     stack = _stack(caller)
     versions = _names(stack), _names([each for each in stack if each[1] not in COMPREHENSIONS])
     for lines in (line,), statement_lines(path, line):
         for names in versions:
-            found = {key for number in lines if (key := _key(path, number, method, *names)) in logged}
+            keys = (_key(path, number, method, *names) for number in lines)
+            found = {key for key in keys if key in logged}
             if len(found) == 1:
                 return found.pop()
     return None
@@ -67,7 +69,8 @@ def _key(path: str, line: int, *names: str) -> str:
 def _inlined(path: str, code: CodeType, offset: int) -> tuple[str, ...]:
     """Return the names of the comprehensions around an instruction in its own function, the innermost first."""
     line, last_line, column, last_column = next(islice(code.co_positions(), offset // 2, None))
-    start, end = (line or 0, column or 0), (last_line or 0, last_column or 0)
+    start = (line or 0, column or 0)
+    end = (last_line or 0, last_column or 0)
     is_iterating = dis.opname[code.co_code[offset]] == "FOR_ITER"
     names: list[str] = []
     for node in _scopes(path):

@@ -50,7 +50,8 @@ class ProgressBar:
             self._line = None
 
     def _time_left(self) -> str:
-        (began, before), (now, left) = self._samples[0], self._samples[-1]
+        began, before = self._samples[0]
+        now, left = self._samples[-1]
         if left >= before:
             return "not catching up"
         return f"{timedelta(seconds=round(left * (now - began) / (before - left)))} left"

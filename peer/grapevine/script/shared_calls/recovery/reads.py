@@ -74,12 +74,14 @@ class Reads:
     """
 
     def __init__(self, exchanges: Exchanges, is_replaying: Callable[[], bool]) -> None:
-        self.is_lenient, self.is_logged = False, True
-        self._exchanges, self._is_replaying = exchanges, is_replaying
+        self.is_lenient = False
+        self.is_logged = True
+        self._exchanges = exchanges
+        self._is_replaying = is_replaying
         self._lines: dict[str, Line] = {}
-        self._unproven: dict[str, str] = {}  # "file:line" of the reads whose local values await the checksum test
+        self._unconfirmed: dict[str, str] = {}  # "file:line" of the reads whose local values await the checksum test
         self._values: dict[str, list[str]] = {}
-        self._room = CALL_BYTES
+        self._bytes_left = CALL_BYTES
         self._logged: tuple[dict[str, Line], dict[str, list[str]]] | None = None
         self._unmatched = ""  # "file:line" of a read that was not found in an entry of format 2
         self._has_warned = False
@@ -95,16 +97,22 @@ class Reads:
         Raises:
             ClusterError: If the value may be wrong, and the log can't correct it.
         """
-        if not isinstance(value, PLAIN) or (key := read_key(name, caller)) is None:
+        if not isinstance(value, PLAIN):
+            return value
+        key = read_key(name, caller)
+        if key is None:
             return value
         if self._is_replaying():
             value = self._replay(key, name, value, caller)
             if self._exchanges.failure is not None:
                 raise self._exchanges.failure
-        elif self._add(key, text := _encode(value)).num_reads <= FEW or self._room > 0:
-            text = text if len(text) <= max(self._room, SHORT) else _checksum(text)
+            return value
+        text = _encode(value)
+        line = self._add(key, text)
+        if line.num_reads <= FEW or self._bytes_left > 0:
+            text = text if len(text) <= max(self._bytes_left, SHORT) else _checksum(text)
             self._values.setdefault(key, []).append(text)
-            self._room -= len(text) + 4
+            self._bytes_left -= len(text) + 4
         return value
 
     def see_clock(self, key: str, agree: Callable[[], float]) -> float:
@@ -115,7 +123,8 @@ class Reads:
         if (seconds := self._logged_seconds(key)) is None:
             agreed = agree()  # the daemon's reply can deliver the log entry
             seconds = self._logged_seconds(key) or agreed
-        self._add(key, text := _encode(seconds))
+        text = _encode(seconds)
+        self._add(key, text)
         if not self._is_replaying():
             self._values.setdefault(key, []).append(text)
         return seconds
@@ -124,11 +133,14 @@ class Reads:
         """Return the next logged clock reading of a source line, or None if it is missing or invalid."""
         exchanges = self._exchanges
         if self._is_replaying():
-            _, values = self._logged = self._logged or _unpack(exchanges.lookup_reads())
+            self._logged = self._logged or _unpack(exchanges.lookup_reads())
+            _, values = self._logged
         else:
             _, values = _unpack(exchanges.link.entry(exchanges.reads_position))
         with suppress(LookupError, ValueError):
-            if abs(seconds := float(values[key][self._lines.get(key, _UNREAD).num_reads])) < MAX_SECONDS:
+            index = self._lines.get(key, _UNREAD).num_reads
+            seconds = float(values[key][index])
+            if abs(seconds) < MAX_SECONDS:
                 return seconds
         return None
 
@@ -140,48 +152,59 @@ class Reads:
 
     def _replay(self, key: str, name: str, value: Any, caller: FrameType) -> Any:
         """Return the logged value of a read. If the log lacks it, return the local value, which the line's checksum must confirm."""
-        lines, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
-        if is_legacy := key not in lines and are_legacy(lines):
+        self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
+        lines, values = self._logged
+        is_legacy = key not in lines and are_legacy(lines)
+        if is_legacy:
             key = legacy_key(name, caller, lines) or key
         try:
             text = values[key][self._lines.get(key, _UNREAD).num_reads]
             if text.startswith(CHECKSUM):
-                logged_checksum, text = text, _encode(value)
+                logged_checksum = text
+                text = _encode(value)
                 is_known = logged_checksum == _checksum(text)
             else:
-                value, is_known = _decode(text, value), True
+                value = _decode(text, value)
+                is_known = True
         except (LookupError, ValueError, TypeError):
-            text, is_known = _encode(value), False
-        own, logged = self._add(key, text), lines.get(key, _UNREAD)
+            text = _encode(value)
+            is_known = False
+        own = self._add(key, text)
+        logged = lines.get(key, _UNREAD)
         if not is_known and self._exchanges.has_zeros:
-            place = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+            location = f"{caller.f_code.co_filename}:{caller.f_lineno}"
             may_decide = name != "__repr__"
             if may_decide and own.num_reads <= logged.num_reads:
-                self._unproven[key] = place
+                self._unconfirmed[key] = location
             else:  # the other peers did not read this value, so none of their decisions depended on it
-                self._lack(place, may_decide=may_decide and not self.is_logged)
+                self._report_missing(location, may_decide=may_decide and not self.is_logged)
                 if may_decide and is_legacy:
-                    self._unmatched = place
-        if own.num_reads == logged.num_reads and (place := self._unproven.pop(key, "")) and own != logged:
-            self._lack(place, may_decide=True)
+                    self._unmatched = location
+        if own.num_reads == logged.num_reads:
+            location = self._unconfirmed.pop(key, "")
+            if location and own != logged:
+                self._report_missing(location, may_decide=True)
         return value
 
-    def _lack(self, place: str, *, may_decide: bool) -> None:
+    def _report_missing(self, location: str, *, may_decide: bool) -> None:
         """Report a value that may be wrong: with an error if it may affect the script's decisions, and otherwise with one warning."""
-        exchanges, sentence = self._exchanges, UNKNOWN.format(place)
+        exchanges = self._exchanges
+        message = UNKNOWN.format(location)
         if may_decide and not self.is_lenient:
-            cure = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
-            exchanges.failure = ClusterError(f"{sentence}. {cure}", ExitCode.INCOMPLETE)
+            fix = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
+            exchanges.failure = ClusterError(f"{message}. {fix}", ExitCode.INCOMPLETE)
         elif not self._has_warned:
             self._has_warned = True
-            print_warning(sentence)
+            print_warning(message)
 
     def flush(self) -> None:
         """Write the pending reads to the log, and report unconfirmed values. Called before each event and at the end of the script."""
-        while self._unproven:
-            self._lack(self._unproven.popitem()[1], may_decide=True)
+        while self._unconfirmed:
+            self._report_missing(self._unconfirmed.popitem()[1], may_decide=True)
         if self._unmatched and self._logged is not None and self._logged[0].keys() - self._lines.keys():
-            self._lack(self._unmatched, may_decide=True)  # another version of Python may have logged it with that key
+            self._report_missing(
+                self._unmatched, may_decide=True
+            )  # another version of Python may have logged it with that key
         self._unmatched = ""
         if self._values:
             first = {
@@ -192,7 +215,9 @@ class Reads:
             data = join([join(json.dumps(each).encode() for each in parts)])
             self._exchanges.record(Entry(self._exchanges.reads_position, READS, data=data))
         self._lines.clear()
-        self._values, self._room, self._logged = {}, CALL_BYTES, None
+        self._values = {}
+        self._bytes_left = CALL_BYTES
+        self._logged = None
 
 
 def _checksum(text: str) -> str:

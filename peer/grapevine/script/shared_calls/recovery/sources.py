@@ -26,32 +26,38 @@ class Sources:
     """
 
     def __init__(self, words: Sequence[str]) -> None:
-        self.digests = {words[0]: digest} if (digest := digest_of(Path(words[0]))) else {}
-        self._start, self._arguments = Path.cwd(), words[1:]
+        digest = digest_of(Path(words[0]))
+        self.digests = {words[0]: digest} if digest else {}
+        self._working_directory = Path.cwd()
+        self._arguments = words[1:]
         self._seen: set[str] = set()
 
     def update(self) -> None:
         """Add the configurations, and the modules that the script has imported from its own folder or from the current one."""
-        names = {each for module in [*sys.modules.values()] if isinstance(each := _file_of(module), str)}
-        named = {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
-        self.digests = {
-            name: digest for name in named - self._seen if (digest := digest_of(self._start / name))
-        } | self.digests
-        script = self._start / (_file_of(sys.modules["__main__"]) or "__main__")
-        own = self._start, script.parent
+        files = map(_file_of, [*sys.modules.values()])
+        module_files = {each for each in files if isinstance(each, str)}
+        config_files = {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
+        configurations = {name: digest_of(self._working_directory / name) for name in config_files - self._seen}
+        self.digests = {name: digest for name, digest in configurations.items() if digest} | self.digests
+        script = self._working_directory / (_file_of(sys.modules["__main__"]) or "__main__")
+        own = self._working_directory, script.parent
         installed = [Path(__file__).parents[3], Path(os.__file__).parent]
-        for path in (_beside(script, self._start / name) for name in names - self._seen):
+        for path in (_beside(script, self._working_directory / name) for name in module_files - self._seen):
             is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
-            if is_own and not {"site-packages", "dist-packages"} & {*path.parts} and (digest := digest_of(path)):
-                self.digests.setdefault(os.path.relpath(path, self._start), digest)
-        self._seen |= names | named
+            if not is_own or {"site-packages", "dist-packages"} & {*path.parts}:
+                continue
+            if digest := digest_of(path):
+                self.digests.setdefault(os.path.relpath(path, self._working_directory), digest)
+        self._seen |= module_files | config_files
 
 
 def _beside(script: Path, path: Path) -> Path:
     """Return a module's path next to the script's symlink, if it has one. The real folder of a ConfigMap differs between pods."""
     with suppress(ValueError, OSError):
-        if script.is_symlink() and (near := script.parent / path.relative_to(script.resolve().parent)).samefile(path):
-            return near
+        if script.is_symlink():
+            near = script.parent / path.relative_to(script.resolve().parent)
+            if near.samefile(path):
+                return near
     return path
 
 

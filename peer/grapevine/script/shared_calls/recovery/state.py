@@ -61,7 +61,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
         StateError: If the state can't be serialized.
     """
     optimizers = [each for each in training.optimizers if each is not None]
-    groups = _groups(training)
+    groups = _tensor_groups(training)
     state: dict[str, Any] = {
         "groups": {key: {name: save(tensor) for name, tensor in group.items()} for key, group in groups.items()},
         "optimizers": [each and read_optimizer(each) for each in training.optimizers],
@@ -89,7 +89,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
 
 def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
     """Load a state, and return whether it contained all weights of this peer. Raises StateError if it does not match."""
-    groups = _groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
+    groups = _tensor_groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
     scope = join_scope()
     untouched = {key for key, group in groups.items() if scope and scope.is_untouched_copy(group.values())}
     for key, group in groups.items():
@@ -98,7 +98,8 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
                 "the other peer trains different parameters; run the same script with the same options on all peers"
             )
         for name, tensor in group.items():
-            if isinstance(value := state["groups"].get(key, {}).get(name), list):
+            value = state["groups"].get(key, {}).get(name)
+            if isinstance(value, list):
                 check_constant(tensor, value)
             elif value is not None and value.shape == tensor.shape:
                 if scope is not None and key in untouched and key in state.get("untouched", ()):
@@ -123,7 +124,7 @@ def _accelerators(training: Training) -> list[torch.device]:
     return accelerators_of(each for module in training.modules for each in module.parameters())
 
 
-def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
+def _tensor_groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
     """Return the tensors that may depend on the training, grouped by the optimizer, module or mirror that owns them.
 
     Each tensor appears once, and the groups have the same keys on all peers.
@@ -137,26 +138,29 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     scope = join_scope()
     of_optimizers = [parameters_of(each) if each is not None else [] for each in training.optimizers]
     trained = _trained(training)
-    shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
+    shapes = {each.shape for group in trained for each in group}
+    seen = {each.data_ptr() for each in loaded}
 
-    def new(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
+    def take_unseen(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
         found = {str(name): each for name, each in tensors if can_travel(each) and each.data_ptr() not in seen}
         seen.update(each.data_ptr() for each in found.values())
         return found
 
     groups = {
-        f"optimizer {number} {_signature(each)}": new(enumerate(each))
+        f"optimizer {number} {_signature(each)}": take_unseen(enumerate(each))
         for number, each in enumerate(of_optimizers)
         if each
     }
     roots, includes = select(trained_parameters(training), with_followers=True)
-    for key, root in _keys({id(root): root for root in roots}, lambda root: [*root.parameters()], training).items():
+    for key, root in _by_stable_key(
+        {id(root): root for root in roots}, lambda root: [*root.parameters()], training
+    ).items():
         # A frozen weight changes only if it tracks a trained one, as in a moving average.
         changing = [
             (name, each) for name, each in root.named_parameters() if each.requires_grad or each.shape in shapes
         ]
         tensors: list[tuple[str, Tensor]] = [*changing, *root.named_buffers()]
-        groups[key] = new((name, each) for name, each in tensors if includes(each))
+        groups[key] = take_unseen((name, each) for name, each in tensors if includes(each))
     known = {
         each.grad.data_ptr() for group in trained for each in group if each.grad is not None and not each.grad.is_sparse
     }
@@ -172,8 +176,10 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     mirrors = {id(each): each for each in containers if _is_mirror(each, wanted, seen)}
     if scope is not None:
         mirrors = {key: each for key, each in mirrors.items() if scope.includes_mirror(_values(each))}
-    for key, mirror in _keys(mirrors, _values, training).items():
-        groups[key] = new(pair for pair in enumerate(_values(mirror)) if not (scope and scope.is_in_module(pair[1])))
+    for key, mirror in _by_stable_key(mirrors, _values, training).items():
+        groups[key] = take_unseen(
+            pair for pair in enumerate(_values(mirror)) if not (scope and scope.is_in_module(pair[1]))
+        )
     return {key: group for key, group in groups.items() if group}
 
 
@@ -183,9 +189,10 @@ def trained_parameters(training: Training) -> list[Tensor]:
 
 def _trained(training: Training) -> list[list[Tensor]]:
     """Return the parameters of each optimizer. Without an optimizer, return the trainable parameters of each module."""
-    return [found for each in training.optimizers if each is not None and (found := parameters_of(each))] or [
-        [each for each in module.parameters() if each.requires_grad] for module in training.modules
-    ]
+    groups = [parameters_of(each) for each in training.optimizers if each is not None]
+    if any(groups):
+        return [group for group in groups if group]
+    return [[each for each in module.parameters() if each.requires_grad] for module in training.modules]
 
 
 def _values(container: Any) -> list[Tensor]:
@@ -198,9 +205,9 @@ def _is_mirror(container: Any, wanted: Sequence[Counter[torch.Size]], seen: set[
     if type(first) not in (Tensor, nn.Parameter):
         return False
     values = _values(container)
-    if not all(type(each) in (Tensor, nn.Parameter) and can_travel(each) for each in values) or all(
-        each.data_ptr() in seen for each in values
-    ):
+    if not all(type(each) in (Tensor, nn.Parameter) and can_travel(each) for each in values):
+        return False
+    if all(each.data_ptr() in seen for each in values):
         return False
     shapes = Counter(each.shape for each in values)
     return any(each <= shapes for each in wanted)
@@ -210,7 +217,7 @@ def _signature(tensors: Sequence[Tensor]) -> int:
     return number_of([tuple(each.shape) for each in tensors])
 
 
-def _keys(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
+def _by_stable_key(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
     """Return modules or mirrors under keys that are the same on all peers.
 
     A key consists of the type and the tensor shapes. Ties are numbered: trained owners first, then by first use, then by variable name.
@@ -248,7 +255,9 @@ def _names(owners: Sequence[Any]) -> dict[int, set[str]]:
             tables.append(dict(frame.f_locals))
         frame = frame.f_back
     for table in tables:
-        for name, value in list(table.items()) if type(table) is dict else ():
+        if type(table) is not dict:
+            continue
+        for name, value in list(table.items()):
             if isinstance(name, str):
                 names[id(value)].add(name)
     return names
