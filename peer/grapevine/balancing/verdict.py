@@ -48,6 +48,6 @@ def gain_sentences(gain: float, num_machines: int, reason: str, *, counts_sample
         counts_samples: Whether to report throughput, because additional peers add samples instead of shortening the steps.
     """
     figure = f"{gain:.1f} times the throughput of" if counts_samples else f"speedup {gain:.1f} over"
-    yield f"{num_machines} peers: {figure} the fastest peer alone"
+    yield f"{num_machines} peers: {figure} the fastest single machine"
     if reason:
         yield f"the speedup is limited because {reason}"
