@@ -1,7 +1,16 @@
-"""The interface between a script and the protocol: where the script is, whether its weights are right, and four verbs. `lookup` reads the
-log, `gather` exchanges the results of shards, `add_up` all-reduces a vector, and `open_stream` begins that before the vector is complete.
+"""The collective operations of the default engine, as the script's process uses them.
 
-Each of them may answer that the cluster does not help. The script then computes the result itself."""
+Every peer runs the same script, so all peers number their events (forward passes and optimizer steps) identically. This number is the
+event's position. The leader stores the outcome at each position in a replicated log, from which a lagging peer can read it.
+
+- `lookup` reads an entry of the log.
+- `gather` all-gathers the outputs of a sharded forward pass.
+- `add_up` all-reduces a vector.
+- `open_stream` starts an all-reduce before the vector is complete, to overlap it with the backward pass.
+
+If the cluster can't deliver a result, the peer computes it locally. Log entries carry a fingerprint of the weights, inputs and optimizer
+options, with which `accepts` detects that this peer no longer matches the others.
+"""
 
 from __future__ import annotations
 
@@ -49,55 +58,68 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import backward_pass_id
 
-#: The results of a call that has calls inside are logged after all of these. Sums follow from the next number on.
+#: The index at which a forward pass's outputs are logged, after all its nested passes. All-reduces use the indices above it.
 LAST: Final = 1 << 40
-#: A machine gives up after so many copies of the state that have not helped, unless so many training calls lie between two of them.
+#: A mismatched peer leaves if it needs more than `MAX_STRIKES` copies of the state within `HEALED_CALLS` training forward passes.
 MAX_STRIKES: Final = 3
 HEALED_CALLS: Final = 100
-#: A machine that has no memory for a call waits so long for the result of another one.
+#: A peer that runs out of memory in a forward pass waits this long for another peer's outputs.
 OTHERS_SECONDS: Final = 30.0
-#: Whole calls are compared with those of the other machines after so many seconds.
+#: The interval at which the fingerprints of replicated forward passes are compared between peers.
 MARK_SECONDS: Final = 1.0
-#: The name of a compressed sum ends with this text and the ratio.
+#: The name of a compressed all-reduce ends with this text and the compression ratio.
 RATIO: Final = " ratio "
 
-UNLIKE_GPUS: Final = "Unlike GPUs draw different random numbers from one seed; in that case draw them on the CPU"
-OWN_CLOCK: Final = "If the script decides by elapsed time, read the time with grapevine.clock()"
+UNLIKE_GPUS: Final = (
+    "Different GPU models draw different random numbers from one seed; in that case draw them on the CPU"
+)
+OWN_CLOCK: Final = "If the script depends on elapsed time, read the time with grapevine.clock()"
 OWN_CHECKPOINT: Final = (
-    "If the script has resumed from its own checkpoint, give this peer the files with which the run began, "
+    "If the script resumed from its own checkpoint, give this peer the files with which the run began, "
     "or restart all peers from the same checkpoint"
 )
 DIFFERENT: Final = {
-    "settings": "other options of its optimizer, such as the learning rate",
+    "settings": "different optimizer options, such as the learning rate",
     "weights": (
-        "different weights; it may have been cut off, or have other labels or options, a faulty device, or a checkpoint of its own"
+        "different weights; it may have been disconnected, or have different labels or options, a faulty device, or a checkpoint of its own"
     ),
-    "start": f"different weights at the start; it may have another seed, or a checkpoint that the others lack. {UNLIKE_GPUS}",
-    "inputs": "different data in a call of the model; use the same script, options and data on all machines, or --split loader",
-    "results": "different inputs in a call of the model, from its data or from the results of an earlier call",
-    "labels": "a different loss or other labels; use the same script, options and data on all machines",
+    "start": f"different weights at the start; it may have a different seed, or a checkpoint that the other peers lack. {UNLIKE_GPUS}",
+    "inputs": "different data in a forward pass; use the same script, options and data on all peers, or --split loader",
+    "results": "different inputs in a forward pass, from its data or from the outputs of an earlier forward pass",
+    "labels": "a different loss or different labels; use the same script, options and data on all peers",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
 OTHER_TRAINING: Final = (
-    "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
+    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
 OTHER_BEGINNING: Final = {
-    "settings": "has other options of its optimizer, such as the learning rate",
-    "weights": "begins with other weights, perhaps from a checkpoint of its own",
-    "inputs": "has another model or another first batch",
+    "settings": "has different optimizer options, such as the learning rate",
+    "weights": "starts with different weights, perhaps from a checkpoint of its own",
+    "inputs": "has a different model or a different first batch",
 }
-NO_WEIGHTS: Final = (
-    "this machine was fast-forwarding, and no machine with the right weights is left; start the training again"
-)
+NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current weights is left; restart the training"
 
 
 class Needless(SystemExit):
-    """The first process of this machine has ended, so nobody needs the results of this further one."""
+    """Ends an additional peer of a host, whose results are no longer needed because the host's first peer has ended."""
 
 
 class Sum(NamedTuple):
-    """A vector [size] to all-reduce. rows: how many each machine has. seconds: how long this one has computed for it already.
-    fill: writes the vector of the rows of some machines. num_exact: as in `Close.size`. are_factors: as in `Shards`."""
+    """Describes a vector to all-reduce.
+
+    Attributes:
+        name: Identifies the contents. It must be equal on all peers.
+        kind: The number of the call signature.
+        fingerprint: Lets the leader verify that the peers are in the same state.
+        rows: The number of samples of each peer.
+        size: The number of elements.
+        fill: Writes the summed contribution of the given peers' shards into the given vector.
+        seconds: The time that this peer has already spent computing its contribution.
+        are_gradients: Whether the vector holds gradients, which may be quantized.
+        num_exact: The number of elements at the end of the vector that are never quantized.
+        dtype: float32 or bfloat16.
+        are_factors: Whether the vector holds the low-rank factors of `--compress`.
+    """
 
     name: str
     kind: int
@@ -112,7 +134,7 @@ class Sum(NamedTuple):
     are_factors: bool = False
 
     def shards(self, position: Position) -> Shards:
-        """Return the message for the leader, without the shards of this machine."""
+        """Return the message for the leader, still without this peer's contribution."""
         return Shards(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
             size=self.size,
             may_round=self.are_gradients,
@@ -124,24 +146,43 @@ class Sum(NamedTuple):
 
 
 class Stream(NamedTuple):
-    """An all-reduce that was announced. role: waits for the leader's answer; call it before the next request, and before the vector is
-    used. It returns "" if the vector has the sum already, and None if the machines must use `add_up`."""
+    """An all-reduce that was announced to the leader while its vector is still being filled.
+
+    Attributes:
+        vector: The buffer, in memory shared with the daemon.
+        role: Waits for the leader's answer and returns this peer's role. It returns "" if the vector already holds the result, and
+            None if the peers must fall back to `add_up`. Call it before the next request, and before using the vector.
+    """
 
     vector: Tensor
     role: Callable[[], Role | None]
 
 
 class Exchanges:
-    """slot: the number of this machine. position: of the last event. is_exact: whether the weights are right; otherwise the script
-    fast-forwards. settings: as in `Fingerprint`. status: the fields of the next request that others set. adopts: whether this machine
-    takes the weights of the others if it begins with different ones. on_reply: called after each reply of the daemon.
-    on_behind: called when a fast-forward begins. has_zeros: whether it has given the script zeros for a result.
-    before_event: called before each event outside of a call. failure: ends the script, also if that has caught it.
-    ratio: of `--compress`, or 0."""
+    """Runs collective operations through the daemon, and tracks the script's position in the replicated log.
+
+    Args:
+        connection: The connection to the daemon.
+        slot: The number of this peer, like a rank in DDP.
+        adopts: Whether this peer takes the other peers' weights if its initial weights differ.
+
+    Attributes:
+        position: The position of the last event: the number of training forward passes, the number of events since the last of them,
+            and one more index per level of nesting.
+        is_exact: Whether the weights are correct for this position. False during a fast-forward.
+        settings: The optimizer options, such as the learning rate, for fingerprints.
+        status: The template for the next request. Other classes set some of its fields.
+        on_reply: Called after each reply of the daemon.
+        on_behind: Called when a fast-forward starts.
+        before_event: Callbacks that run before each event that is not nested in a forward pass.
+        has_zeros: Whether the current fast-forward has given the script zeros in place of real values.
+        ratio: The compression ratio, or 0 without `--compress`.
+        failure: An error that is raised at every later event, so that it ends the script even if the script catches it.
+    """
 
     def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
         self.slot = slot
-        self.link = Link(connection, self._lose)
+        self.link = Link(connection, self._on_daemon_lost)
         self.gain = Gain(slot)
         self.drift = Drift()
         self.position: Position = (0, 0)
@@ -151,55 +192,63 @@ class Exchanges:
         self.on_reply: Callable[[], object] = lambda: None
         self.on_behind: Callable[[], object] = lambda: None
         self.before_event: list[Callable[[], object]] = []
-        self.has_zeros, self.ratio = False, 0.0
+        self.has_zeros = False
+        self.ratio = 0.0
         self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
-        self.depth = 0  # how many of Grapevine's own blocks are open, in which torch behaves as usual
+        self.depth = 0  # the number of open `inside` blocks
         self._adopts = adopts
-        self._scopes: list[Position] = []  # of the calls that are open, each with the number of its last event
-        self._num_sums = 0  # since the last event
-        self._strikes: list[int] = []
-        self._marked_at = -math.inf
-        self.met_at = time.monotonic()  # when the last exchange has ended
+        self._scopes: list[Position] = []  # the position of each running forward pass, plus the index of its last event
+        self._num_all_reduces = 0  # all-reduces since the last event
+        self._recent_mismatches: list[int] = []
+        self._fingerprint_sent_at = -math.inf
+        self.met_at = time.monotonic()  # when the last exchange ended
 
     @property
     def budget(self) -> TimeBudget:
         return self.gain.timer.budget
 
-    # where the script is
+    # positions
 
     def next_position(self, *, is_training: bool = False) -> Position:
-        """Return the position of the next call or optimizer step."""
+        """Advance to the next forward pass or optimizer step, and return its position."""
         if not self._scopes:
             for flush in self.before_event:
                 flush()
         if self.failure is not None:
             raise self.failure
-        self._num_sums = 0
+        self._num_all_reduces = 0
         if self._scopes:
-            self.position = self._scopes[-1] = (*self._scopes[-1][:-1], self._scopes[-1][-1] + 1)
+            scope = self._scopes[-1]
+            self.position = (*scope[:-1], scope[-1] + 1)
+            self._scopes[-1] = self.position
+        elif is_training:
+            self.position = (self.position[0] + 1, 0)
         else:
-            self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
+            self.position = (self.position[0], self.position[1] + 1)
         return self.position
 
     def next_sum(self) -> Position:
-        """Return the position of the next sum. It shifts no later event, because a machine that has computed a call whole has no sum."""
-        self._num_sums += 1
-        return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_sums
+        """Return the position of the next all-reduce.
+
+        All-reduces are numbered separately from events, because a peer that replicated the forward pass has no all-reduce for it.
+        """
+        self._num_all_reduces += 1
+        return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_all_reduces
 
     @property
     def reads_position(self) -> Position:
-        """Where the reads since the last event are logged: after its sums, also that of recovery/healing.py."""
+        """The log position of the tensor reads since the last event. It follows the event's all-reduces and weight broadcast."""
         return *self.position[:2], 3 * LAST
 
     @property
     def batches_position(self) -> Position:
-        """Where the batches since the last event are logged: directly before the reads."""
+        """The log position of the batches since the last event. It directly precedes the tensor reads."""
         return *self.position[:2], 3 * LAST - 1
 
     @contextmanager
     def scope(self, position: Position) -> Iterator[None]:
-        """Number the events inside a `with` block as parts of the call at this position."""
+        """Number the events inside a `with` block as nested in the forward pass at this position."""
         self._scopes.append((*position, 0))
         try:
             yield
@@ -211,12 +260,12 @@ class Exchanges:
         return bool(self._scopes)
 
     def is_outside(self) -> bool:
-        """Return whether the script's own code runs now, in the thread that trains."""
+        """Return whether the script's own code is running: in the training thread, outside Grapevine and outside a backward pass."""
         return not self.depth and threading.get_ident() == self.thread and backward_pass_id() < 0
 
     @contextmanager
     def inside(self, account: str = "sharing") -> Iterator[None]:
-        """Let torch behave as usual inside a `with` block. account: of its time, as in `Timesheet`."""
+        """Mark a `with` block as Grapevine's own code, in which the torch hooks are inactive. Its time is charged to `account`."""
         self.depth += 1
         try:
             with self.gain.sheet.on(account):
@@ -234,36 +283,52 @@ class Exchanges:
         saved: str = "",
         kind: int | None = None,
     ) -> list[Message]:
-        """Send a request to the daemon, and return the answers to the messages. Raises ClusterError and Needless."""
+        """Send a request to the daemon, and return the answers to its messages.
+
+        Args:
+            until: What the reply waits for: nothing (""), the log entry at `position` if any peer has it ("entry"), a later optimizer
+                step of another peer ("step"), or that no peer needs this script any more ("end").
+            position: The script's position.
+            messages: Protocol messages to send with the request.
+            saved: The path of a saved state that one of the messages offers.
+            kind: The call signature at `position`, if the script is about to compute that forward pass.
+
+        Raises:
+            ClusterError: If this peer can't continue with correct weights.
+            Needless: If this peer is no longer needed.
+        """
         self.link.send(self._request(position)._replace(until=until, saved=saved, kind=kind), *messages)
         return self._answers()
 
     def agree(self, question: str, *, proposal: bool) -> bool:
-        """Return the first answer that any peer has proposed to this question before the next event. It waits only for the leader."""
+        """Agree on a yes-or-no decision at the current position. The first peer's proposal wins, so this waits only for the leader."""
         key = number_of(question, self._scopes[-1] if self._scopes else self.position[:2])
         with self.inside():
             return any(self.propose(key, bytes([proposal]))) if self.link.is_open else proposal
 
     def propose(self, key: int, value: bytes, *, has_position: bool = True) -> bytes:
-        """Return the first value that any peer has proposed for this key. Without `has_position`, the script is not in the log yet."""
-        # The position must not go back before an all-reduce.
+        """Return the first value that any peer proposed for this key. Pass `has_position=False` before the script is being logged."""
+        # The reported position must not move back behind that of an all-reduce.
         position = max(self.position, self.link.position) if has_position else ()
         answers = self.ask("", position, Fact(key, False, value))
         return next((each.data for each in answers if isinstance(each, Fact)), value)
 
     def _request(self, position: Position) -> Ask:
+        """Return a request for this position, with new measurements if they are due."""
         costs, totals = self.gain.report()
         request = self.status._replace(position=position, is_exact=self.is_exact)
         return request if costs is None else request._replace(costs=costs, step=self.gain.step_cost(), totals=totals)
 
     def _answers(self) -> list[Message]:
-        answers, view = self.link.answers(), self.link.view
+        """Wait for the daemon's reply, act on its instructions, and return its answers."""
+        answers = self.link.answers()
+        view = self.link.view
         if view.has_rested:
             self.gain.sheet.divert("waiting", math.inf)
         if view.stop == "needless":
             raise Needless(0)
         if view.stop == "forgotten":
-            self.leave("has come too late: the log of the others no longer reaches back to where its script is")
+            self.leave("joined too late: the log of the other peers no longer contains the steps that it must replay")
         if self.drift.source is None and any(isinstance(each, Heal) for each in answers):
             self.drift.source = self.slot
         self.gain.see(view)
@@ -274,10 +339,14 @@ class Exchanges:
         busy = max(time.monotonic() - self.met_at, 0.0)
         self.link.send(self._request(shards.position), shards._replace(busy=busy))
 
-    def _meet(self, what: Literal["results", "gradients"]) -> list[Message]:
-        """Return the answers to the shards that were sent. All machines have left the last exchange together. So this one waits for
-        machines as long as another one was busy for longer, and then for the link. That needs no common clock."""
-        sheet, busy = self.gain.sheet, max(time.monotonic() - self.met_at, 0.0)
+    def _await_exchange(self, what: Literal["results", "gradients"]) -> list[Message]:
+        """Wait for the answers to this peer's contribution, and split the wait into straggler time and communication time.
+
+        All peers left the previous exchange together. The straggler time is therefore the longest compute time since then, minus this
+        peer's. That needs no synchronized clocks.
+        """
+        sheet = self.gain.sheet
+        busy = max(time.monotonic() - self.met_at, 0.0)
         with sheet.on(f"link {what}"):
             answers = self._answers()
             longest = self.link.view.busy
@@ -287,38 +356,46 @@ class Exchanges:
         return answers
 
     def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> Entry | None:
-        """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet.
+        """Return the log entry at this position or the first one nested in it, or None if there is none so far.
 
-        kind: as in `Ask`."""
+        Args:
+            position: The position to look up.
+            will_exchange: Whether an exchange follows, which makes a separate status report to the daemon less urgent.
+            kind: The call signature at `position`, if the script is about to compute that forward pass.
+
+        Raises:
+            ClusterError: If this peer is fast-forwarding, and no remaining peer has the entry.
+        """
         link = self.link
-        if link.is_open and (
-            link.is_due(will_exchange=will_exchange and self.is_exact)
-            or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
-        ):
+        is_report_due = link.is_due(will_exchange=will_exchange and self.is_exact)
+        is_behind = not self.is_exact or link.view.head >= position
+        if link.is_open and (is_report_due or (not self._has_received(position) and is_behind)):
             with self.inside():
                 self.ask("entry", position, kind=kind)
-                while link.view.state and not self._knows(position):
+                while link.view.state and not self._has_received(position):
                     self.ask("entry", position)
-            if not self.is_exact and not self._knows(position):
+            if not self.is_exact and not self._has_received(position):
                 raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         return link.entry(position)
 
     def lookup_reads(self) -> Entry | None:
-        """Return the entry with the reads since the last event. The sums before it stay available."""
-        position, number = self.reads_position, LAST + self._num_sums
-        if self.is_exact and not self._knows(position):  # it has the final state of a machine that may be gone
+        """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
+        position = self.reads_position
+        number = LAST + self._num_all_reduces
+        if self.is_exact and not self._has_received(position):  # it loaded the final state of a peer that may have left
             with self.inside():
                 self.ask("entry", position)
-        while not (self.is_exact or self._knows(position)) and self.link.is_open:
+        while not (self.is_exact or self._has_received(position)) and self.link.is_open:
             number = max((*position[:2], number), self.link.view.frontier)[2] + 1
             self.lookup((*position[:2], number))
         return self.link.entry(position)
 
     def wait_for(self, position: Position) -> Entry | None:
-        """Return the entry of a call that this machine can't compute. None: no other machine has computed it in time."""
-        deadline, self.status = time.monotonic() + OTHERS_SECONDS, self.status._replace(lacks_memory=True)
+        """Wait for another peer to compute a forward pass for which this peer lacks memory. Return its entry, or None if none does."""
+        deadline = time.monotonic() + OTHERS_SECONDS
+        self.status = self.status._replace(lacks_memory=True)
         try:
-            while not self._knows(position) and self.link.view.can_compute and time.monotonic() < deadline:
+            while not self._has_received(position) and self.link.view.can_compute and time.monotonic() < deadline:
                 with self.gain.sheet.on("waiting"):
                     time.sleep(REPORT_SECONDS)
                 self.ask("entry", position)
@@ -327,50 +404,55 @@ class Exchanges:
         entry = self.link.entry(position)
         return entry if entry is not None and entry.position == position else None
 
-    def _knows(self, position: Position) -> bool:
+    def _has_received(self, position: Position) -> bool:
+        """Return whether this peer has received the entry at this position, or knows that there is none."""
         return position <= self.link.view.frontier or self.link.entry(position) is not None
 
     def is_open(self, position: Position) -> bool:
-        """Return whether the cluster has yet to decide the entry at this position, and this machine can help."""
-        return self.link.is_open and self.is_exact and not self._knows(position)
+        """Return whether the entry at this position is still undecided, and this peer can contribute to it."""
+        return self.link.is_open and self.is_exact and not self._has_received(position)
 
     def record(self, entry: Entry) -> None:
-        """Log a call that this machine has computed by itself."""
+        """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
         if self.is_exact and self.link.is_open:
             self.link.outbox.append(encode(entry._replace(gap=self.gain.gap())))
-            if (
-                entry.fingerprint
-                and not self.drift.has_whole_call
-                and time.monotonic() > self._marked_at + MARK_SECONDS
-            ):
-                self._marked_at = time.monotonic()
+            is_comparison_due = time.monotonic() > self._fingerprint_sent_at + MARK_SECONDS
+            if entry.fingerprint and not self.drift.has_whole_call and is_comparison_due:
+                self._fingerprint_sent_at = time.monotonic()
                 self.link.outbox.append(encode(Mark(entry.position, entry.fingerprint)))
 
-    def begin(self, mark: Fingerprint, name: str) -> None:
-        """Wait for the other machines before the first training call, and compare the fingerprints."""
+    def begin(self, fingerprint: Fingerprint, name: str) -> None:
+        """Wait for the other peers before the first training forward pass, and compare fingerprints with them."""
         entry = self.lookup(START)
         if self.is_open(START):
-            self.ask("", START, Shards(START, name, mark))
+            self.ask("", START, Shards(START, name, fingerprint))
             self.met_at = time.monotonic()
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
             if self.link.view.can_resume:
-                self._resume(entry, mark, name)
+                self._resume(entry, fingerprint, name)
             else:
-                self.accepts(entry, name, lambda: mark, is_training=True)
+                self.accepts(entry, name, lambda: fingerprint, is_training=True)
 
-    def _resume(self, entry: Entry, mark: Fingerprint, name: str) -> None:
-        cause = "inputs" if entry.name != name else mark.difference(entry.fingerprint or mark)
+    def _resume(self, entry: Entry, fingerprint: Fingerprint, name: str) -> None:
+        """Start the fast-forward to a checkpoint. Raises ClusterError if the checkpoint's run started differently."""
+        cause = "inputs" if entry.name != name else fingerprint.difference(entry.fingerprint or fingerprint)
         if cause:
-            advice = (
-                "If the script has resumed from its own checkpoint, a new folder for --checkpoint continues from there"
-            )
+            advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
             raise ClusterError(f"{OTHER_TRAINING.format(OTHER_BEGINNING[cause])}. {advice}", ExitCode.REFUSED)
         self.fall_behind()
         self.ask("", START)
 
     def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | Whole | None:
-        """Return the entry of a divided call. compute: returns the results of a shard, and whether they are free of NaN."""
+        """Compute this peer's shard of a forward pass, and all-gather the outputs.
+
+        Args:
+            shards: Describes the forward pass and its shard sizes.
+            compute: Returns the serialized outputs of the given peer's shard, and whether they are free of NaN.
+
+        Returns:
+            The log entry with all outputs, `Whole` if the peers must replicate the pass, or None if the cluster delivered nothing.
+        """
 
         def contribute(own: Shards) -> Shards:
             results = [compute(shard, own.division) for shard in own.shards]
@@ -381,146 +463,195 @@ class Exchanges:
         return self._exchange(shards, contribute, "results")
 
     def veto(self, position: Position, kind: int, obstacle: str) -> Entry | Whole | None:
-        """Make all machines compute a call of the plan whole. Return its entry if they have divided it already. obstacle: as in `Whole`."""
+        """Ask all peers to replicate a forward pass that the plan would shard. Return its entry if they already sharded it.
+
+        A non-empty `obstacle` is the reason to stop sharding the call signature `kind` altogether.
+        """
         return self._exchange(Shards(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results")
 
-    def add_up(self, total: Sum) -> Tensor | None:
-        """Return the sum of the vectors of all machines. It is valid until the next sum. None: it is unknown, because this machine
-        fast-forwards."""
-        return self.add_up_at(self.next_sum(), total)
+    def add_up(self, reduction: Sum) -> Tensor | None:
+        """All-reduce a vector. If the cluster does not deliver the result, compute the contributions of all peers locally.
 
-    def try_to_add_up(self, total: Sum) -> tuple[Tensor | None, bool]:
-        """Return (the sum, or None if the cluster has not delivered it; whether it contains the last vector of this machine)."""
-        vector = self.add_up_at(position := self.next_sum(), total, computes=False)
+        Returns:
+            The sum, which is valid until the next all-reduce. None if it is unavailable during a fast-forward.
+        """
+        return self.add_up_at(self.next_sum(), reduction)
+
+    def try_to_add_up(self, reduction: Sum) -> tuple[Tensor | None, bool]:
+        """All-reduce a vector without the local fallback.
+
+        Returns:
+            The sum, or None if the cluster did not deliver it, and whether the sum includes this peer's latest contribution.
+        """
+        position = self.next_sum()
+        vector = self.add_up_at(position, reduction, computes=False)
         entry = self.link.entry(position)
         return vector, entry is not None and self.slot in entry.sources.values()
 
-    def add_up_at(self, position: Position, total: Sum, *, computes: bool = True) -> Tensor | None:
-        is_small = 4 * total.size <= SMALL_BYTES
+    def add_up_at(self, position: Position, reduction: Sum, *, computes: bool = True) -> Tensor | None:
+        """All-reduce a vector at an explicit position, and return the sum or None. `computes` enables the local fallback.
+
+        A small vector is sent inside the messages. A large one is passed to the daemon in shared memory.
+        """
+        is_small = 4 * reduction.size <= SMALL_BYTES
         entry = self.lookup(position, will_exchange=True)
-        vector = None if is_small else self._shared_vector(total)
+        vector = None if is_small else self._shared_vector(reduction)
         if vector is None:
-            vector, entry = torch.empty(total.size, dtype=total.dtype, device="cpu"), entry if is_small else None
+            vector = torch.empty(reduction.size, dtype=reduction.dtype, device="cpu")
+            if not is_small:
+                entry = None
 
         def contribute(own: Shards) -> Shards:
             if not own.shards:
                 return own
-            total.fill(own.shards, vector)
+            reduction.fill(own.shards, vector)
             filled.update(own.shards)
             check = float(vector.sum())
-            is_finite = math.isfinite(check) if total.are_gradients else not math.isnan(check)
+            is_finite = math.isfinite(check) if reduction.are_gradients else not math.isnan(check)
             return own._replace(is_finite=is_finite, data=vector.numpy().tobytes() if is_small else b"")
 
-        has_vector, filled = False, set[int]()
+        has_vector = False
+        filled = set[int]()
         if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
-            shards = total.shards(position) if entry is None else total.shards(position)._replace(division={})
-            answer = self._exchange(shards, contribute, "gradients" if total.are_gradients else "results")
+            shards = reduction.shards(position) if entry is None else reduction.shards(position)._replace(division={})
+            answer = self._exchange(shards, contribute, "gradients" if reduction.are_gradients else "results")
             entry = answer if isinstance(answer, Entry) else None
             has_vector = self.link.view.has_vector
-        if entry is not None and self._accepts_sum(entry, total, has_sum=has_vector or bool(entry.data)):
+        if entry is not None and self._accepts_all_reduce(entry, reduction, has_sum=has_vector or bool(entry.data)):
             if has_vector:
                 return vector
-            if len(entry.data) == 4 * total.size:
+            if len(entry.data) == 4 * reduction.size:
                 return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
         if not (self.is_exact and computes):
             return None
-        self.gain.add_recomputed({owner: rows for owner, rows in total.rows.items() if owner not in filled})
-        total.fill(tuple(total.rows), vector)
+        self.gain.add_recomputed({owner: rows for owner, rows in reduction.rows.items() if owner not in filled})
+        reduction.fill(tuple(reduction.rows), vector)
         return vector
 
     def open_stream(
         self,
-        total: Sum,
+        reduction: Sum,
         group_size: int,
         *,
         takes_part: bool = True,
         offer: GroupOffer | None = None,
         on_group: Callable[[GroupPlan], object] = lambda _: None,
     ) -> Stream | None:
-        """Announce an all-reduce before the vector is complete. None: the machines must use `add_up`. group_size: as in `Shards`.
-        takes_part: False refuses it. on_group: gets the leader's answer to the offer, if there is one."""
+        """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `add_up`.
+
+        Args:
+            reduction: Describes the vector.
+            group_size: The number of peers on this host that the script can reach with torch.distributed.
+            takes_part: False to decline the streamed all-reduce.
+            offer: This peer's offer to join a process group across hosts.
+            on_group: Called with the leader's answer to the offer, if there is one.
+        """
         position = self.next_sum()
         entry = self.lookup(position, will_exchange=True)
-        is_decided = entry is not None and entry.name == total.name and self.is_exact
-        if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
+        is_decided = entry is not None and entry.name == reduction.name and self.is_exact
+        if not (is_decided or self.is_open(position)):
             return None
-        own = (self.slot,) if self.slot in total.rows and takes_part and not is_decided else ()
-        self._send(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer))
+        vector = self._shared_vector(reduction)
+        if vector is None:
+            return None
+        own = (self.slot,) if self.slot in reduction.rows and takes_part and not is_decided else ()
+        self._send(
+            reduction.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer)
+        )
 
         @cache
         def role() -> Role | None:
-            self._meet("gradients")
+            self._await_exchange("gradients")
             self.gain.gap()
-            view, entry = self.link.view, self.link.entry(position)
+            view = self.link.view
+            entry = self.link.entry(position)
             if view.group is not None:
                 on_group(view.group)
-            has_sum = view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector))
+            has_sum = view.role or (
+                entry is not None and self._accepts_all_reduce(entry, reduction, has_sum=view.has_vector)
+            )
             return view.role if has_sum else None
 
         return Stream(vector, role)
 
-    def _shared_vector(self, total: Sum) -> Tensor | None:
+    def _shared_vector(self, reduction: Sum) -> Tensor | None:
+        """Return a buffer that is shared with the daemon, or None. This peer leaves the cluster if the allocation fails."""
         try:
-            return self.link.vector(total.size, total.dtype) if self.link.is_open else None
+            return self.link.vector(reduction.size, reduction.dtype) if self.link.is_open else None
         except OSError as error:
             self.leave(f"can't share memory with its daemon: {error.strerror}")
             return None
 
-    def _accepts_sum(self, entry: Entry, total: Sum, *, has_sum: bool) -> bool:
-        """Return whether this machine can use the sum of an entry. If that is lost and the others are far ahead, it fast-forwards."""
-        if entry.name != total.name:
-            own, other = (name.partition(RATIO)[2] for name in (total.name, entry.name))
-            if own != other and self.is_exact and entry.name.split()[:2] == total.name.split()[:2]:
+    def _accepts_all_reduce(self, entry: Entry, reduction: Sum, *, has_sum: bool) -> bool:
+        """Return whether this peer can use a logged all-reduce. If the gradients are gone and the others are far ahead, fast-forward."""
+        if entry.name != reduction.name:
+            own, other = (name.partition(RATIO)[2] for name in (reduction.name, entry.name))
+            if own != other and self.is_exact and entry.name.split()[:2] == reduction.name.split()[:2]:
                 self.leave(
-                    "has another value of --compress or --compress-ratio; use the same options on all machines",
+                    "has a different value of --compress or --compress-ratio; use the same options on all peers",
                     differs=True,
                 )
             return False
-        if not self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients):
+        if not self.accepts(entry, reduction.name, lambda: reduction.fingerprint, is_training=reduction.are_gradients):
             return False
         view = self.link.view
-        if not has_sum and total.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):
+        if not has_sum and reduction.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):
             self.fall_behind()
         return has_sum
 
     def _exchange(
         self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]
     ) -> Entry | Whole | None:
-        request: Compute | None = Compute(
-            shards.position, shards.division, (self.slot,) if self.slot in shards.division else ()
-        )
-        seconds, computed = shards.seconds, set[int]()
+        """Contribute this peer's shard, and any shards that the leader reassigns to it, until the leader decides the outcome."""
+        own_shards = (self.slot,) if self.slot in shards.division else ()
+        request: Compute | None = Compute(shards.position, shards.division, own_shards)
+        seconds = shards.seconds
+        computed = set[int]()
         while request is not None:
             self.gain.add_recomputed({owner: request.division[owner] for owner in set(request.shards) - computed})
             computed.update(request.shards)
             began = time.monotonic()
             own = contribute(shards._replace(division=request.division, shards=request.shards))
             self._send(own._replace(seconds=seconds + time.monotonic() - began))
-            answers = self._meet(waits_for)
-            if (whole := next((each for each in answers if isinstance(each, Whole)), None)) is not None:
-                return whole
-            request, seconds = next((each for each in answers if isinstance(each, Compute)), None), 0.0
+            answers = self._await_exchange(waits_for)
+            replicate = next((each for each in answers if isinstance(each, Whole)), None)
+            if replicate is not None:
+                return replicate
+            request = next((each for each in answers if isinstance(each, Compute)), None)
+            seconds = 0.0
         self.gain.gap()
         entry = self.link.entry(shards.position)
         return entry if entry is not None and entry.position == shards.position else None
 
-    # machines that differ
+    # mismatches between peers
 
-    def accepts(self, entry: Entry, name: str, mark: Callable[[], Fingerprint], *, is_training: bool) -> bool:
-        """Return whether an entry belongs to the present call. If a training call differs, this machine is repaired or leaves."""
+    def accepts(self, entry: Entry, name: str, fingerprint: Callable[[], Fingerprint], *, is_training: bool) -> bool:
+        """Return whether this peer can use a log entry for its current operation, and handle a mismatch.
+
+        During training, numerical drift is repaired silently. After any other mismatch, this peer either copies the state of another
+        peer or leaves the cluster.
+
+        Args:
+            entry: The log entry.
+            name: The name that this peer expects the entry to have.
+            fingerprint: Returns this peer's fingerprint.
+            is_training: Whether the operation belongs to training rather than evaluation.
+        """
         if not self.is_exact or entry.fingerprint is None:
             return entry.name == name
-        own = mark()
+        own = fingerprint()
         cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
         if is_training and entry.is_sum and not (cause or self.status.stepped):
             self.drift.see_agreement()
         source = min(entry.sources.values(), default=self.slot)
         if cause == "weights" and not is_training and source != self.slot and is_slight(own, entry.fingerprint):
-            self.drift.source = source  # such as a moving average, which no training call compares
+            self.drift.source = source  # for example a moving average, which no training forward pass compares
         if not (cause and is_training):
             return not cause
-        is_first, has_copied = entry.position == START, bool(self.status.loaded) or self.drift.was_healed
-        if self.drift.source == self.slot:  # it is no longer in the majority
+
+        is_first = entry.position == START
+        has_copied = bool(self.status.loaded) or self.drift.was_healed
+        if self.drift.source == self.slot:  # this peer is no longer in the majority
             self.drift.source = None
         if not is_first and entry.name == name and self.drift.explains(own, entry.fingerprint):
             if source != self.slot and self.status.stepped:
@@ -529,27 +660,36 @@ class Exchanges:
                 self.drift.is_copying = bool(entry.sources)
                 self.fall_behind()
             return True
-        heals = (cause == "weights" and (self._adopts or not is_first) and entry.name == name) or has_copied
-        cause = "nan" if not own.is_finite else "labels" if cause == "inputs" and entry.is_sum else cause
+        may_replace_weights = self._adopts or not is_first
+        copy_may_help = (cause == "weights" and may_replace_weights and entry.name == name) or has_copied
+        if not own.is_finite:
+            cause = "nan"
+        elif cause == "inputs" and entry.is_sum:
+            cause = "labels"
         if is_first:
             cause = "start" if cause == "weights" else cause
         elif cause == "inputs" and entry.name == name and self.drift.has_whole_call:
             cause = "results"
-        difference = self._describe(cause, is_first=is_first)
-        self._strikes = [at for at in self._strikes if at + HEALED_CALLS > self.position[0]] + [self.position[0]]
-        if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
+        difference = self._describe_mismatch(cause, is_first=is_first)
+        self._recent_mismatches = [at for at in self._recent_mismatches if at + HEALED_CALLS > self.position[0]] + [
+            self.position[0]
+        ]
+        if copy_may_help and self.link.view.can_copy and len(self._recent_mismatches) <= MAX_STRIKES:
             if not is_first:
                 self.gain.set_problem(f"has {difference}", differs=True)
-                self._complain(f"has {difference}. It contributes nothing until it has copied the state of the others")
+                self._announce_problem(
+                    f"has {difference}. It is excluded until it has copied the state of another peer"
+                )
             self.fall_behind()
             return entry.name == name
         advice = f". {OWN_CHECKPOINT}" if is_first else ""
         self.leave(f"has {difference}{advice}", is_right=not has_copied, differs=True)
         return False
 
-    def _describe(self, cause: str, *, is_first: bool) -> str:
+    def _describe_mismatch(self, cause: str, *, is_first: bool) -> str:
         """Return what differs on this peer, with the explanations that are still possible."""
-        sentences, is_data = [DIFFERENT[cause]], cause in ("inputs", "results", "labels")
+        sentences = [DIFFERENT[cause]]
+        is_data = cause in ("inputs", "results", "labels")
         if not is_first and (is_data or cause == "settings"):
             sentences.append(OWN_CLOCK)
         if is_data and (is_first or self.drift.has_accelerator):
@@ -557,35 +697,45 @@ class Exchanges:
         return ". ".join(sentences)
 
     def fall_behind(self) -> None:
-        """Fast-forward from now on, until the state of another machine is loaded."""
+        """Start a fast-forward, which lasts until a training state is loaded."""
         if self.is_exact:
             self.is_exact = False
             self.gain.interrupt()
             self.on_behind()
 
     def leave(self, why: str, *, is_right: bool = True, differs: bool = False) -> None:
-        """Leave the cluster, and tell all machines why. Raises ClusterError unless the script can go on alone with a right result."""
-        goes_on = is_right and self.is_exact
-        sentence = f"machine {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
+        """Leave the cluster, and print the reason on all peers. The script continues alone if its state is correct.
+
+        Args:
+            why: The reason, worded to follow "peer N".
+            is_right: Whether this peer's state is still what its script would have computed alone.
+            differs: Whether the reason is a mismatch with the other peers.
+
+        Raises:
+            ClusterError: If the script can't continue alone with a correct result.
+        """
+        continues_alone = is_right and self.is_exact
+        message = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if continues_alone else ''}"
         self.gain.set_problem(f"{why}. It has left the cluster", differs=differs)
         last = self.status._replace(position=self.position, is_exact=False, totals=self.gain.report()[1])
-        self.link.ask(last, Notice(sentence))
+        self.link.ask(last, Notice(message))
         self.link.close()
         self.gain.see(self.link.view)
         self.on_reply()
-        if not goes_on:
-            raise ClusterError(sentence, ExitCode.REFUSED)
-        print_notice(sentence)
+        if not continues_alone:
+            raise ClusterError(message, ExitCode.REFUSED)
+        print_notice(message)
 
-    def _complain(self, what: str) -> None:
-        self.announce(f"machine {self.slot} {what}")
+    def _announce_problem(self, what: str) -> None:
+        self.announce(f"peer {self.slot} {what}")
 
-    def announce(self, sentence: str) -> None:
-        """Print a line on all machines."""
-        self.link.show(sentence)
-        self.link.outbox.append(encode(Notice(sentence)))
+    def announce(self, message: str) -> None:
+        """Print a message on all peers."""
+        self.link.show(message)
+        self.link.outbox.append(encode(Notice(message)))
 
-    def _lose(self) -> None:
+    def _on_daemon_lost(self) -> None:
+        """Continue alone after the connection to the daemon is lost. Raises ClusterError during a fast-forward."""
         if not self.is_exact:
             raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
-        print_notice("the connection to the Grapevine daemon has ended; the script continues without the cluster")
+        print_notice("the connection to the Grapevine daemon was lost; the script continues without the cluster")

@@ -52,7 +52,8 @@ class DatasetState:
         while queue and len(seen) < MAX_OBJECTS:
             owner_path, owner = queue.popleft()
             for container, key in _members(owner):
-                path, value = f"{owner_path}.{key}", container[key]
+                path = f"{owner_path}.{key}"
+                value = container[key]
                 kind = type(value)
                 if issubclass(kind, (int, float, numpy.number, *_CONTAINERS)):
                     self._counters[path] = container, key
@@ -65,6 +66,7 @@ class DatasetState:
                     queue.append((path, value))
 
     def snapshot(self) -> Snapshot:
+        """Return the current state of all generators and counters."""
         generators = {path: _get_state(generator) for path, generator in self._generators.items()}
         return Snapshot(generators, {path: _count(*place) for path, place in self._counters.items()})
 
@@ -78,6 +80,7 @@ class DatasetState:
         return changes, next((path for path, value in after.counters.items() if value != before.counters[path]), "")
 
     def restore(self, changes: Mapping[str, Any]) -> None:
+        """Set the generators to the states that `changes_since` returned, possibly in another process."""
         for path in changes.keys() & self._generators.keys():
             _set_state(self._generators[path], changes[path])
 
@@ -119,6 +122,7 @@ def _is_in(definition: Any, packages: set[str]) -> bool:
 
 
 def _count(container: Any, key: Any) -> object:
+    """Return a cheap summary of `container[key]` for detecting changes: a number's value or a container's length."""
     try:
         value = container[key]
     except LookupError:

@@ -1,7 +1,8 @@
-"""Chooses the source of each batch of a DataLoader: the log, the first process of this host, or the loader's own workers.
+"""Chooses the source of each batch of a DataLoader: the replicated log, the first peer on this host, or the loader's own workers.
 
-The sampler always runs as usual. While batches come from elsewhere, the tasks for the workers are held back. The next task that a worker
-gets carries the changes of all those that it has missed."""
+The sampler always runs as usual. While batches come from another source, their tasks are not sent to the workers. The next task that a
+worker gets carries the state changes, such as those of random generators, of all tasks that it missed.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +30,17 @@ from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.loader_internals import fed_iterator
 from grapevine.system.torch_internals import GET_ITERATOR
 
-#: A process waits for a batch of the first one for this many seconds, plus a multiple of the time that the last batch took to load.
+#: A peer waits this many seconds for a batch from the host's first peer, plus a multiple of the last batch's loading time.
 WAIT_SECONDS: Final = 5.0
 WAIT_FACTOR: Final = 4.0
 
 
 class Loaders:
-    """Gives the DataLoaders of a script their feeds.
+    """Patches DataLoader so that each of its iterators gets its batches through a `BatchFeed`.
 
     Args:
-        skipping: Returns the batches in the log, or None where the script's code is not logged, such as before the first step.
-        host: The connection to the other processes of this host, if there are any.
+        skipping: Returns the `Skipping`, or None while the script is not being logged, such as before the first step.
+        host: The connection to the other peers on this host, if there are any.
     """
 
     def __init__(self, skipping: Callable[[], Skipping | None], host: HostBatches | None) -> None:
@@ -50,14 +51,17 @@ class Loaders:
 
     @contextmanager
     def active(self) -> Iterator[None]:
+        """Apply the patch inside a `with` block."""
         try:
-            with patched(DataLoader, GET_ITERATOR, self._feeding):
+            with patched(DataLoader, GET_ITERATOR, self._wrap_get_iterator):
                 yield
         finally:
             if self._host is not None:
                 self._host.close()
 
-    def _feeding(self, make_iterator: Method) -> Method:
+    def _wrap_get_iterator(self, make_iterator: Method) -> Method:
+        """Wrap the method that creates a DataLoader's iterator. Child processes and out-of-order loaders are left unchanged."""
+
         def new(loader: DataLoader[Any]) -> Any:
             if os.getpid() != self._pid or not getattr(loader, "in_order", True):
                 return make_iterator(loader)
@@ -70,6 +74,7 @@ class Loaders:
         return new
 
     def _history(self, loader: DataLoader[Any], host: HostBatches | None) -> LoaderHistory:
+        """Return the history of all loaders with the same dataset class, length, batch size and sampler class."""
         dataset: Any = loader.dataset
         label = type(dataset).__name__
         size = None
@@ -103,11 +108,13 @@ class _Task:
 
 
 class _Skipped(NamedTuple):
+    """A placeholder batch that was built from the log."""
+
     batch: Any
 
 
 class BatchFeed:
-    """The `Feed` of one iterator."""
+    """Supplies the batches of one DataLoader iterator. It implements `Feed` (system/loader_internals.py)."""
 
     def __init__(
         self,
@@ -132,6 +139,7 @@ class BatchFeed:
 
     @contextmanager
     def timed(self) -> Iterator[None]:
+        """Count a `with` block as time spent waiting for the DataLoader."""
         began = time.monotonic()
         yield
         if (skipping := self._skipping()) is not None:
@@ -140,7 +148,9 @@ class BatchFeed:
     # without workers
 
     def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
-        history, skipping = self._history, self._skipping()
+        """Return the next batch of a loader without workers: a placeholder if it can be skipped, and otherwise the real batch."""
+        history = self._history
+        skipping = self._skipping()
         self._num_fetched += 1
         if skipping is None or not (history.is_slow or skipping.is_behind):
             loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), is_described=False))
@@ -148,7 +158,8 @@ class BatchFeed:
             return pin(loaded.batch)
         key = self._key(self._num_fetched - 1, indices)
         logged = skipping.find(history, key)
-        if logged is not None and (skipped := skipping.skip(history, logged)) is not None:
+        skipped = None if logged is None else skipping.skip(history, logged)
+        if skipped is not None:
             batch, changes = skipped
             state_of(fetcher).restore(changes)  # at once, because the script uses the same generators
             if STREAM in changes:
@@ -171,12 +182,14 @@ class BatchFeed:
     # with workers
 
     def restart(self, base_seed: int) -> None:
+        """Start a new epoch."""
         # If the script has left an epoch early, persistent workers have still drawn random numbers for the prefetched batches.
         self._send_all()
         self._tasks.clear()
         self._base_seed = base_seed
 
     def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
+        """Register the task for a batch. It goes to its worker at once, unless the batch is expected from another source."""
         key = self._key(number, indices)
         ticket = None if self._host is None else self._host.request(number_of(key, self._base_seed, worker))
         self._tasks[number] = _Task(copy.copy(indices), key, worker, send, ticket)  # a sampler may reuse its list
@@ -184,7 +197,9 @@ class BatchFeed:
             self._send_all()
 
     def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
-        task, history = self._tasks.get(number), self._history
+        """Return a batch from the log or from the host's first peer, or None if the loader's own worker must load it."""
+        task = self._tasks.get(number)
+        history = self._history
         if task is None or task.send is None:
             return None
         skipping = self._look_up(task)
@@ -192,19 +207,21 @@ class BatchFeed:
             if (skipped := skipping.skip(history, task.logged)) is None:
                 self._send(number, task)  # only this batch is checked
                 return None
-            self._pass_over(task, skipped[1])
+            self._cancel(task, skipped[1])
             return _Skipped(skipped[0])
         if self._host is not None and self._host.is_receiver and task.ticket is not None:
             loaded: Loaded | None = self._host.take(task.ticket, WAIT_SECONDS + WAIT_FACTOR * self._last_seconds)
             if loaded is not None:
-                self._pass_over(task, decode(loaded.changes))
+                self._cancel(task, decode(loaded.changes))
                 return loaded._replace(batch=pin(loaded.batch))
         history.is_substituted = False
         self._send_all()
         return None
 
     def deliver(self, number: int, result: Loaded | _Skipped) -> Any:
-        task, history = self._tasks.pop(number), self._history
+        """Return the batch for the script. A real batch is also logged, and determines the expected source of the next ones."""
+        task = self._tasks.pop(number)
+        history = self._history
         self._forget_before(number)
         is_published = False
         if self._host is not None and task.ticket is not None:
@@ -217,24 +234,28 @@ class BatchFeed:
             history.is_substituted = is_published
             if (skipping := self._look_up(task)) is not None:
                 skipping.see_loaded(history, task.key, result, task.logged)
-                history.is_substituted |= task.logged is not None and skipping.would_skip(history)
+                if task.logged is not None and skipping.would_skip(history):
+                    history.is_substituted = True
         return result.batch
 
     def _forget_before(self, number: int) -> None:
         """Drop the tasks that gave no batch, because the dataset raised an error or the worker's stream had ended."""
         for earlier in [each for each in self._tasks if each < number]:
             task = self._tasks.pop(earlier)
-            if task.logged is not None and (skipping := self._skipping()) is not None:
+            skipping = None if task.logged is None else self._skipping()
+            if skipping is not None:
                 skipping.see_difference(self._history)
 
     def _look_up(self, task: _Task) -> Skipping | None:
+        """Look up a task's batch in the log, at most once. Return the `Skipping`, or None if the script is not being logged."""
         skipping = self._skipping()
         if skipping is not None and not task.is_looked_up:
             task.logged = skipping.find(self._history, task.key)
             task.is_looked_up = True
         return skipping
 
-    def _pass_over(self, task: _Task, changes: dict[str, Any]) -> None:
+    def _cancel(self, task: _Task, changes: dict[str, Any]) -> None:
+        """Cancel a task, and keep its state changes for the worker's next task."""
         task.send = None
         self._missed[task.worker] |= changes
 
@@ -243,16 +264,17 @@ class BatchFeed:
             self._send(number, task)
 
     def _send(self, number: int, task: _Task) -> None:
+        """Send a task to its worker, unless it was already sent or cancelled."""
         if task.send is None:
             return
         destination = None
         if self._host is not None and task.ticket is not None:
             destination = self._host.destination(task.ticket, self._num_prefetched)
-        is_described = destination is not None or self._is_described(self._skipping())
+        is_described = destination is not None or self._needs_description(self._skipping())
         task.send((number, Request(task.indices, self._missed.pop(task.worker, {}), is_described, destination)))
         task.send = None
 
-    def _is_described(self, skipping: Skipping | None) -> bool:
+    def _needs_description(self, skipping: Skipping | None) -> bool:
         """Return whether a batch may be logged, or compared with the log."""
         history = self._history
         may_be_slow = history.is_slow or history.num_slow > 0 or not history.seconds

@@ -1,4 +1,4 @@
-"""Finds the largest measured part of the steps' time that can shrink, and says how."""
+"""Finds the bottleneck of a run in its time breakdown, and suggests a fix to the user."""
 
 from __future__ import annotations
 
@@ -14,46 +14,61 @@ from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import ONE_ROW
 from grapevine.script.shared_calls.profile.timesheet import parts_of
 
-#: Shorter steps gain nothing, because an exchange has a fixed cost.
+#: Steps shorter than this get no speedup, because each exchange has a fixed cost.
 SHORT_SECONDS: Final = 0.0125
-#: So many calls of a kind are whole until the machines have measured them and agreed on a plan.
+#: This many forward passes of a call signature are replicated while the peers time them and agree on a sharding plan.
 FIRST_CALLS: Final = 4
-#: `--compress` is suggested if it leaves at most this fraction of the bytes, and can raise the gain by this factor.
-WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
-#: A part with a smaller fraction of the time explains nothing.
+#: `--compress` is suggested only if it leaves at most this fraction of the bytes.
+WORTH_COMPRESSING = 0.5
+#: An option is suggested only if it can raise the speedup by this factor.
+WORTH_SUGGESTING = 1.2
+#: With small batches or short steps, a category needs this fraction of the time to be reported ahead of script code and the optimizer.
 MIN_PART: Final = 0.05
 
+#: For each bottleneck, a message template with its cause and its fix.
 CURES: Final = {
-    "loading": "every machine repeats that{loading}",
-    "optimizer": "every machine repeats its step; use larger batches, accumulation, or a fused optimizer",
-    "codec": "its cost for each step is fixed; use larger batches or accumulation, or no --compress on a fast link",
-    "short": "the exchanges cost too much for a call of {label} ({milliseconds:.0f} ms); use larger batches",
-    "flat": "a sample takes {slowdown:.1f} times as long in a shard of {label} as in a whole batch; use larger batches",
-    "results": "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or {split}",
+    "loading": "every peer repeats this work{loading}",
+    "optimizer": "every peer repeats the optimizer step; use larger batches, gradient accumulation, or a fused optimizer",
+    "codec": "it has a fixed cost per step; use larger batches or gradient accumulation, or remove --compress on a fast link",
+    "short": "a pass through {label} ({milliseconds:.0f} ms) is too short to outweigh the communication; use larger batches",
+    "flat": "a sample takes {slowdown:.1f} times as long in a shard of {label} as in a full batch; use larger batches",
+    "results": "the outputs of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or {split}",
     "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
     "latency": LATENCY,
-    "rows": "the batches of {label} are too small to divide; use larger ones",
-    "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
-    "waiting": "the others reach each exchange later; their summaries (with --local, add --log-dir) show what they do meanwhile",
-    "trials": "the first calls are tried and measured; a longer training gains more",
-    "slower": "some machines are much slower than the fastest one",
-    "whole": "{label} can't be divided: {obstacle}; {split}, which divides the batches as DDP does",
-    "late": "some machines were late, lost or out of the cluster for a part of the time",
-    "saving": "it saves its state for checkpoints or late machines; raise --checkpoint-every",
-    "again": "this machine computes rows again, for late machines or for further backward passes of one call",
+    "rows": "the batches of {label} are too small to shard; use larger ones",
+    "norm": "BatchNorm needs {min_rows} samples on each peer; use larger batches, or lower --min-batch-norm",
+    "waiting": "the other peers reach each exchange later; their summaries show where their time goes (with --local, add --log-dir)",
+    "trials": "Grapevine checks and times the first forward passes before it shards them; a longer run has a higher speedup",
+    "slower": "some peers are much slower than the fastest one",
+    "whole": "{label} can't be sharded: {obstacle}; {split}, which shards the batches as DDP does",
+    "late": "some peers were late, disconnected or excluded for part of the run",
+    "saving": "this peer saves the training state for checkpoints or for peers that join late; raise --checkpoint-every",
+    "again": "this peer recomputes samples, either for stragglers or because one forward pass has several backward passes",
 }
-_OF_PART: Final = {"script": "loading", "sharing": "short"}
-#: For an inner module, these limits only show that the module around it must be sharded instead.
-_OF_INNER: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
+_BOTTLENECK_OF_CATEGORY: Final = {"script": "loading", "sharing": "short"}
+#: For a submodule, these bottlenecks are only symptoms. The cause is that the enclosing module can't be sharded.
+_SUBMODULE_SYMPTOMS: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
 
 
 def whole_account(kind: Kind) -> str:
+    """Return the `Timesheet` account for the replicated passes of a call signature."""
     return f"whole {kind.number}"
 
 
 class Advice(NamedTuple):
-    """sums: the accounts and counts of some steps, as in gain.py. gain: in these steps. steps: of the whole training.
-    is_remote: whether there are several hosts. round_trip: the seconds to the farthest one and back."""
+    """Diagnoses a poor speedup from the measurements of a range of steps.
+
+    Attributes:
+        sums: The seconds per `Timesheet` account in these steps, and the counters that `Gain` keeps.
+        gain: The speedup in these steps.
+        steps: The number of steps since the training began.
+        kinds: All call signatures.
+        plan: The leader's sharding plan, with its reasons for replicating call signatures.
+        num_machines: The number of peers.
+        min_batch_norm: The value of `--min-batch-norm`.
+        is_remote: Whether the peers run on more than one host.
+        round_trip: The round-trip time to the farthest peer, in seconds.
+    """
 
     sums: defaultdict[str, float]
     gain: float
@@ -66,39 +81,50 @@ class Advice(NamedTuple):
     round_trip: float
 
     def limit(self) -> tuple[str, str]:
-        """Return (the key in CURES, a sentence with the part and its cure)."""
+        """Return the bottleneck's key in `CURES`, and a message with its share of the step time and its fix."""
         parts = parts_of(self.sums)
         main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
         whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
-        part = self._largest_part(parts, whole)
+        part = self._largest_category(parts, whole)
         kind = whole if part == "whole" else main
-        causes = {"whole": self._why_whole, "shards": self._why_shards, "link": self._why_link}
-        name = causes[part](kind) if part in causes else _OF_PART.get(part, part)
+        causes = {
+            "whole": self._diagnose_replication,
+            "shards": self._diagnose_slow_shards,
+            "link": self._diagnose_communication,
+        }
+        name = causes[part](kind) if part in causes else _BOTTLENECK_OF_CATEGORY.get(part, part)
         if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
             name = "saving"
         outer = self._checked_variant(kind.outer or kind)
-        is_hidden = name in _OF_INNER or (name, part) == ("trials", "whole")
-        # If the inner modules pay, the remaining waits have the usual causes.
-        if is_hidden and self._why_whole(outer) == "whole" and (part == "whole" or self.gain < WORTH_SUGGESTING):
+        is_symptom = name in _SUBMODULE_SYMPTOMS or (name, part) == ("trials", "whole")
+        # If sharding the submodules already gives a good speedup, report the ordinary bottleneck.
+        if (
+            is_symptom
+            and self._diagnose_replication(outer) == "whole"
+            and (part == "whole" or self.gain < WORTH_SUGGESTING)
+        ):
             name, kind = "whole", outer
         share = parts[part] / self.sums["all"]
-        return name, f"{share:.0%} of the steps' time goes to {TIME_PARTS[part]}: {self._cure(name, kind)}"
+        label = "the optimizer" if part == "optimizer" else TIME_PARTS[part]
+        return name, f"{share:.0%} of the step time goes to {label}: {self._format_advice(name, kind)}"
 
     def _checked_variant(self, kind: Kind) -> Kind:
-        """Return a kind of the same model that has failed its check, unless this one is checked or another one has passed.
+        """Return the call signature whose shardability check represents `kind`.
 
-        The batches of a detector differ in their numbers of boxes, so it has many kinds, and most of them are never checked."""
+        That is `kind` itself, unless it is unchecked and all checked signatures of the same model failed. For example, a detection
+        model has one signature per number of boxes, and most of them are never checked.
+        """
         checked = [each for each in self.kinds if each.label == kind.label and not each.is_unchecked]
         if kind.is_unchecked and checked and all(each.recipe and each.recipe.obstacle for each in checked):
             return checked[0]
         return kind
 
-    def _largest_part(self, parts: dict[str, float], whole: Kind) -> str:
-        """Return the part of the time that can shrink the most."""
+    def _largest_category(self, parts: dict[str, float], whole: Kind) -> str:
+        """Return the time category with the largest possible saving. `whole` is the signature with the most replicated time."""
         savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
         savings["shards"] -= self.sums["alone"] / self.num_machines
-        # Batches that are too small for shared calls are too small for --split loader too. Very short steps gain from neither.
-        is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
+        # Batches too small for the default engine are also too small for --split loader. Very short steps benefit from neither.
+        is_small = parts["whole"] > parts["shards"] and self._diagnose_replication(whole) in ("norm", "rows")
         if is_small or self._has_short_steps:
             others = savings | {"script": 0.0, "optimizer": 0.0}
             savings = others if max(others.values()) >= MIN_PART * self.sums["all"] else savings
@@ -108,18 +134,18 @@ class Advice(NamedTuple):
     def _has_short_steps(self) -> bool:
         return self.sums["all"] < SHORT_SECONDS * self.sums["steps"]
 
-    def _cure(self, name: str, kind: Kind) -> str:
+    def _format_advice(self, name: str, kind: Kind) -> str:
+        """Return the message for the bottleneck `name`, filled in with the measurements of a call signature."""
         costs = kind.costs
+        is_training = costs.factor > 1 or costs.trained_bytes
         return CURES[name].format(
-            label=kind.label
-            if costs.factor > 1 or costs.trained_bytes
-            else f"{kind.label} in generation or evaluation",
+            label=kind.label if is_training else f"{kind.label} in generation or evaluation",
             milliseconds=1000 * costs.seconds,
             results=costs.result_bytes / max(costs.num_shared, 1) / 1e6,
             gradients=costs.trained_bytes / 1e6,
             slowdown=1 / costs.efficiency,
-            fewer_bytes=self._fewer_bytes(kind),
-            loading=self._faster_loading(),
+            fewer_bytes=self._all_reduce_advice(kind),
+            loading=self._loading_advice(),
             split="use --split loader" if self.sums["loader"] else "split each batch with grapevine.part",
             round_trip=1000 * self.round_trip,
             min_rows=self.min_batch_norm,
@@ -128,17 +154,23 @@ class Advice(NamedTuple):
             else kind.recipe and kind.recipe.obstacle,
         )
 
-    def _faster_loading(self) -> str:
-        """Return the advice for the time in DataLoaders, if splitting them would save enough. DDP repeats the rest too."""
-        seconds, loader = self.sums["all"], self.sums["loader"]
+    def _loading_advice(self) -> str:
+        """Return advice on data loading if `--split loader` would save enough time, and otherwise an empty string.
+
+        Only the time in DataLoaders counts, because every peer repeats the remaining script code with any engine, as with DDP.
+        """
+        seconds = self.sums["all"]
+        loader = self.sums["loader"]
         if self._has_short_steps or seconds < WORTH_SUGGESTING * (seconds - loader * (1 - 1 / self.num_machines)):
             return ""
-        return f", and waits for a DataLoader in {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
+        return f", and waits for a DataLoader {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
-    def _why_whole(self, kind: Kind) -> str:
+    def _diagnose_replication(self, kind: Kind) -> str:
+        """Return the key of the bottleneck that explains why a call signature is replicated."""
         unsharded = [each for each in self.kinds if each.label == kind.label and each.recipe and each.recipe.obstacle]
         last_step = max(each.last_step for each in unsharded) if kind in unsharded else kind.last_step
-        if last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
+        # Some signatures occur only at the start, such as those in the first step of a Trainer.
+        if last_step < FIRST_CALLS < self.steps:
             return "trials"
         if kind.recipe is None or kind.is_unchecked:
             return "trials"
@@ -150,52 +182,59 @@ class Advice(NamedTuple):
         has_few_bytes = obstacle == "short" or (obstacle == "gradients" and kind.costs.trained_bytes <= LARGE_BYTES)
         if has_few_bytes and is_latency_bound(kind.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
             return "latency"
-        if obstacle == "short" and _is_flat(kind):
+        if obstacle == "short" and _has_inefficient_shards(kind):
             return "flat"
-        return _too_few(kind) if obstacle == "rows" else obstacle
+        return _small_batch_bottleneck(kind) if obstacle == "rows" else obstacle
 
-    def _why_shards(self, kind: Kind) -> str:
-        """Return why the shards take longer than an equal part of the time alone."""
-        sums, team = self.sums, self.plan.teams.get(kind.number)
+    def _diagnose_slow_shards(self, kind: Kind) -> str:
+        """Return the key of the bottleneck that explains why the shards of N peers take more than 1/N of the unsharded time."""
+        sums = self.sums
+        team = self.plan.teams.get(kind.number)
         excess = sums["shards"] - sums["alone"] / self.num_machines
         if sums["shards again"] > excess:
             return "again"
         if sums["inefficient"] > excess / 2:
             return "flat"
         if kind.recipe is not None and kind.costs.rows < self.num_machines * min_rows(kind, self.min_batch_norm):
-            return _too_few(kind)
+            return _small_batch_bottleneck(kind)
         return "late" if team and len(team) < self.num_machines - 1 else "slower"
 
-    def _why_link(self, kind: Kind) -> str:
-        further_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
-        num_round_trips = (ROUND_TRIPS + further_exchanges) * self.sums["steps"]
+    def _diagnose_communication(self, kind: Kind) -> str:
+        """Return the key of the bottleneck that explains the communication time."""
+        extra_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
+        num_round_trips = (ROUND_TRIPS + extra_exchanges) * self.sums["steps"]
         if is_latency_bound(parts_of(self.sums)["link"], self.round_trip, num_round_trips):
             return "latency"
-        costs, are_gradients = kind.costs, self.sums["link gradients"] > self.sums["link results"]
+        costs = kind.costs
+        are_gradients = self.sums["link gradients"] > self.sums["link results"]
         if are_gradients:
             return "gradients" if costs.trained_bytes > SMALL_BYTES else "short"
         return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
 
-    def _fewer_bytes(self, kind: Kind) -> str:
-        sums, saved = self.sums, self.sums["link gradients"] * (1 - kind.compressed)
-        for account in {whole_account(each) for each in self.kinds if self._why_whole(each) == "gradients"}:
+    def _all_reduce_advice(self, kind: Kind) -> str:
+        """Return the fix for a slow all-reduce: `--compress` with its estimated speedup if that helps, and otherwise larger batches."""
+        sums = self.sums
+        saved = self.sums["link gradients"] * (1 - kind.compressed)
+        for account in {whole_account(each) for each in self.kinds if self._diagnose_replication(each) == "gradients"}:
             saved += sums[account] * (1 - 1 / self.num_machines)
         gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)
         if not self.is_remote or kind.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
-            return "use larger batches or accumulation"
-        return f"with --compress, which changes the result a little, expect a gain of up to {gain:.1f}"
+            return "use larger batches or gradient accumulation"
+        return f"with --compress, which changes the result slightly, expect a speedup of up to {gain:.1f}"
 
 
 def min_rows(kind: Kind, min_batch_norm: int) -> int:
+    """Return the smallest number of samples that a shard of this call signature may have."""
     assert kind.recipe is not None
     return max(kind.recipe.min_rows, min_batch_norm if kind.recipe.normalizes else 1)
 
 
-def _too_few(kind: Kind) -> str:
+def _small_batch_bottleneck(kind: Kind) -> str:
+    """Return the key of the bottleneck for batches that are too small to shard."""
     return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"
 
 
-def _is_flat(kind: Kind) -> bool:
-    """Return whether the sharded calls have lost more time by inefficient shards than by their exchanges."""
+def _has_inefficient_shards(kind: Kind) -> bool:
+    """Return whether the sharded passes lost more time to inefficient small shards than to communication and overhead."""
     parts = parts_of(kind.costs.laps.shared_accounts)
     return parts["shards"] * (1 - kind.costs.efficiency) > parts["sharing"] + parts["link"]

@@ -1,9 +1,12 @@
-"""The state of a script that another machine loads at the end of its fast-forward: weights, optimizers and random generators.
+"""Captures and restores the training state that ends a fast-forward: weights, optimizers and random generators.
 
-The script's own variables need no copy, because the other machine has run every line. But it has run them with wrong weights. So the state
-has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model.
-Large tensors that the training has not changed are left out (script/state/constants.py). With `grapevine.join`, so is
-everything outside its scope (script/state/scope.py)."""
+Ordinary Python variables need no copy, because the fast-forwarding peer ran every line of the script. But it ran them with stale weights.
+The state therefore includes all modules of the process, and all "mirrors": lists and dicts of tensors with the shapes of the trained
+parameters, such as a moving average or the best model so far.
+
+Large tensors that the training did not change are omitted (script/state/constants.py). With `grapevine.join`, so is everything outside
+its scope (script/state/scope.py).
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ from grapevine.training.devices import accelerators_of
 
 
 class Training(NamedTuple):
-    """What the script has used so far, each in the order of its first use. An optimizer that no longer exists is None."""
+    """The optimizers, modules and gradient scalers of the script, in the order of their first use. A deleted optimizer is None."""
 
     optimizers: Sequence[Optimizer | None]
     modules: Sequence[nn.Module]
@@ -48,9 +51,17 @@ class Training(NamedTuple):
 
 
 def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
-    """Return the state, without copying its tensors. is_final: the script has ended, so only weights count. Raises StateError."""
+    """Return the training state, without copying its tensors.
+
+    Args:
+        training: The objects that the script has used.
+        is_final: Whether the script has ended. Gradients, schedulers and random generators are then omitted.
+
+    Raises:
+        StateError: If the state can't be serialized.
+    """
     optimizers = [each for each in training.optimizers if each is not None]
-    groups = _groups(training)
+    groups = _tensor_groups(training)
     state: dict[str, Any] = {
         "groups": {key: {name: save(tensor) for name, tensor in group.items()} for key, group in groups.items()},
         "optimizers": [each and read_optimizer(each) for each in training.optimizers],
@@ -60,7 +71,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
         state["untouched"] = [key for key, group in groups.items() if scope.is_untouched_copy(group.values())]
     if is_final:
         for each in filter(None, state["optimizers"]):
-            each["settings"] = []  # the schedulers have gone on after the last step
+            each["settings"] = []  # the schedulers advanced after the last step
         return state
     return state | {
         "gradients": {
@@ -77,17 +88,18 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
 
 
 def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
-    """Load a state. Return whether it has contained all weights of this process. Raises StateError."""
-    groups = _groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
+    """Load a state, and return whether it contained all weights of this peer. Raises StateError if it does not match."""
+    groups = _tensor_groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
     scope = join_scope()
     untouched = {key for key, group in groups.items() if scope and scope.is_untouched_copy(group.values())}
     for key, group in groups.items():
         if key.startswith("optimizer") and key not in state["groups"]:
             raise StateError(
-                "the other machine trains other parameters; run the same script with the same options on all machines"
+                "the other peer trains different parameters; run the same script with the same options on all peers"
             )
         for name, tensor in group.items():
-            if isinstance(value := state["groups"].get(key, {}).get(name), list):
+            value = state["groups"].get(key, {}).get(name)
+            if isinstance(value, list):
                 check_constant(tensor, value)
             elif value is not None and value.shape == tensor.shape:
                 if scope is not None and key in untouched and key in state.get("untouched", ()):
@@ -112,35 +124,43 @@ def _accelerators(training: Training) -> list[torch.device]:
     return accelerators_of(each for module in training.modules for each in module.parameters())
 
 
-def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
-    """Return the tensors that may depend on the training, each once. Their owners have the same keys on all machines.
+def _tensor_groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
+    """Return the tensors that may depend on the training, grouped by the optimizer, module or mirror that owns them.
 
-    loaded: the tensors of another machine's state, which would otherwise count as mirrors."""
+    Each tensor appears once, and the groups have the same keys on all peers.
+
+    Args:
+        training: The objects that the script has used.
+        loaded: The tensors of a received state, which would otherwise be mistaken for mirrors.
+    """
     gc.collect()
     containers = instances_of(dict, list)
     scope = join_scope()
     of_optimizers = [parameters_of(each) if each is not None else [] for each in training.optimizers]
     trained = _trained(training)
-    shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
+    shapes = {each.shape for group in trained for each in group}
+    seen = {each.data_ptr() for each in loaded}
 
-    def new(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
+    def take_unseen(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
         found = {str(name): each for name, each in tensors if can_travel(each) and each.data_ptr() not in seen}
         seen.update(each.data_ptr() for each in found.values())
         return found
 
     groups = {
-        f"optimizer {number} {_signature(each)}": new(enumerate(each))
+        f"optimizer {number} {_signature(each)}": take_unseen(enumerate(each))
         for number, each in enumerate(of_optimizers)
         if each
     }
     roots, includes = select(trained_parameters(training), with_followers=True)
-    for key, root in _keys({id(root): root for root in roots}, lambda root: [*root.parameters()], training).items():
-        # A frozen weight only changes if it follows a trained one.
+    for key, root in _by_stable_key(
+        {id(root): root for root in roots}, lambda root: [*root.parameters()], training
+    ).items():
+        # A frozen weight changes only if it tracks a trained one, as in a moving average.
         changing = [
             (name, each) for name, each in root.named_parameters() if each.requires_grad or each.shape in shapes
         ]
         tensors: list[tuple[str, Tensor]] = [*changing, *root.named_buffers()]
-        groups[key] = new((name, each) for name, each in tensors if includes(each))
+        groups[key] = take_unseen((name, each) for name, each in tensors if includes(each))
     known = {
         each.grad.data_ptr() for group in trained for each in group if each.grad is not None and not each.grad.is_sparse
     }
@@ -156,8 +176,10 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     mirrors = {id(each): each for each in containers if _is_mirror(each, wanted, seen)}
     if scope is not None:
         mirrors = {key: each for key, each in mirrors.items() if scope.includes_mirror(_values(each))}
-    for key, mirror in _keys(mirrors, _values, training).items():
-        groups[key] = new(pair for pair in enumerate(_values(mirror)) if not (scope and scope.is_in_module(pair[1])))
+    for key, mirror in _by_stable_key(mirrors, _values, training).items():
+        groups[key] = take_unseen(
+            pair for pair in enumerate(_values(mirror)) if not (scope and scope.is_in_module(pair[1]))
+        )
     return {key: group for key, group in groups.items() if group}
 
 
@@ -166,10 +188,11 @@ def trained_parameters(training: Training) -> list[Tensor]:
 
 
 def _trained(training: Training) -> list[list[Tensor]]:
-    """Return the parameters of each optimizer, or without one those of each module."""
-    return [found for each in training.optimizers if each is not None and (found := parameters_of(each))] or [
-        [each for each in module.parameters() if each.requires_grad] for module in training.modules
-    ]
+    """Return the parameters of each optimizer. Without an optimizer, return the trainable parameters of each module."""
+    groups = [parameters_of(each) for each in training.optimizers if each is not None]
+    if any(groups):
+        return [group for group in groups if group]
+    return [[each for each in module.parameters() if each.requires_grad] for module in training.modules]
 
 
 def _values(container: Any) -> list[Tensor]:
@@ -177,13 +200,14 @@ def _values(container: Any) -> list[Tensor]:
 
 
 def _is_mirror(container: Any, wanted: Sequence[Counter[torch.Size]], seen: set[int]) -> bool:
+    """Return whether a list or dict holds only tensors, not all of them `seen`, that cover one of the `wanted` sets of shapes."""
     first = next(iter(dict.values(container) if issubclass(type(container), dict) else list.__iter__(container)), None)
     if type(first) not in (Tensor, nn.Parameter):
         return False
     values = _values(container)
-    if not all(type(each) in (Tensor, nn.Parameter) and can_travel(each) for each in values) or all(
-        each.data_ptr() in seen for each in values
-    ):
+    if not all(type(each) in (Tensor, nn.Parameter) and can_travel(each) for each in values):
+        return False
+    if all(each.data_ptr() in seen for each in values):
         return False
     shapes = Counter(each.shape for each in values)
     return any(each <= shapes for each in wanted)
@@ -193,8 +217,11 @@ def _signature(tensors: Sequence[Tensor]) -> int:
     return number_of([tuple(each.shape) for each in tensors])
 
 
-def _keys(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
-    """Return these owners by their keys. Those with equal shapes are numbered by their first call, and then by their variables' names."""
+def _by_stable_key(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
+    """Return modules or mirrors under keys that are the same on all peers.
+
+    A key consists of the type and the tensor shapes. Ties are numbered: trained owners first, then by first use, then by variable name.
+    """
     alike: dict[str, list[Any]] = defaultdict(list)
     for owner in owners.values():
         alike[f"{type(owner).__name__} {_signature(tensors_of(owner))}"].append(owner)
@@ -228,7 +255,9 @@ def _names(owners: Sequence[Any]) -> dict[int, set[str]]:
             tables.append(dict(frame.f_locals))
         frame = frame.f_back
     for table in tables:
-        for name, value in list(table.items()) if type(table) is dict else ():
+        if type(table) is not dict:
+            continue
+        for name, value in list(table.items()):
             if isinstance(name, str):
                 names[id(value)].add(name)
     return names
