@@ -26,7 +26,7 @@ class PlanEvents:
     def see_leader(self, leader: int, step: int) -> None:
         if leader != self._leader:
             self._leader, fields = leader, {"member": self._slot, "leader": leader, "round": step}
-            log.info("peer %d, step %d: peer %d leads", self._slot, step, leader, extra=event("leader", **fields))
+            log.info("peer %d, step %d: peer %d is the leader", self._slot, step, leader, extra=event("leader", **fields))
             if self._spans is not None:
                 self._spans.change("leader", fields)
 
@@ -43,16 +43,16 @@ class PlanEvents:
 
 
 def _describe(plan: Plan, costs: Mapping[int, Cost]) -> str:
-    ways = dict.fromkeys(costs, "whole (it is measured, or machines are not ready)")
-    ways |= {kind: f"whole ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
+    ways = dict.fromkeys(costs, "replicated (still being timed, or peers are not ready)")
+    ways |= {kind: f"replicated ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
     for kind, team in plan.teams.items():
         ways[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
-    return "; ".join(f"{_name(costs.get(kind))}: {ways[kind]}" for kind in sorted(ways)) or "all calls are whole"
+    return "; ".join(f"{_name(costs.get(kind))}: {ways[kind]}" for kind in sorted(ways)) or "all forward passes are replicated"
 
 
 def _name(cost: Cost | None) -> str:
     if cost is None:
-        return "other calls"
-    times = {"whole": cost.whole_seconds, "shared": cost.shared_seconds}
+        return "other forward passes"
+    times = {"replicated": cost.whole_seconds, "sharded": cost.shared_seconds}
     measured = "".join(f", {1000 * seconds:.0f} ms {way}" for way, seconds in times.items() if seconds)
-    return f"{cost.label}, {'training calls' if cost.gradient_bytes else 'calls'} of {cost.rows} rows{measured}"
+    return f"{cost.label}, {'training passes' if cost.gradient_bytes else 'forward passes'} of {cost.rows} samples{measured}"

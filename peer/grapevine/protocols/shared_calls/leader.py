@@ -39,7 +39,7 @@ FIRST_SECONDS: Final = 10.0
 JOIN_SECONDS: Final = 2.0
 #: A machine that was late gets no rows for the first time. The pause doubles up to the limit, unless it is then on time for as long.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
-ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
+ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
 #: The first calls are tried and measured. So no process rests before so many training calls, or before a few that take so many seconds.
 FIRST_CALLS, FEW_CALLS, FEW_SECONDS = 8, 4, 2.0
 #: An unchanged plan is repeated after so many seconds, because machines may have followed another leader meanwhile.
@@ -218,7 +218,7 @@ class Leader:
             self._standing(machine).miss(now)
         for machine in exchange.faulty:
             self._announce(
-                f"machine {machine} computes NaN where another one does not, so its rows are computed again", statuses
+                f"peer {machine} computed NaN where another peer did not, so its shard was recomputed", statuses
             )
         close = None
         if entry.sources:

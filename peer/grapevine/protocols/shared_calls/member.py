@@ -54,7 +54,7 @@ DONOR_SECONDS: Final = 60.0
 TEAM_SECONDS: Final = 1.0
 #: A machine is not near if its log lacks more than so many training calls.
 MISSING_CALLS: Final = 8
-APART: Final = "machines {} and {} have different {}. They share no call now, so each has the result of its own script"
+APART: Final = "peers {} and {} have different {}. No forward pass is sharded at the moment, so each peer trains its own model"
 
 
 class Reduce(NamedTuple):
@@ -316,7 +316,7 @@ class Member:
         )
         if cause := own.difference(other):
             self._apart.add(peer)
-            what = "options of their optimizers" if cause == "settings" else "inputs of the model"
+            what = "optimizer settings" if cause == "settings" else "model inputs"
             for machine in (self.slot, *self.peers.links):
                 self._send(machine, Notice(APART.format(*sorted((self.slot, peer)), what)))
 
