@@ -1,4 +1,5 @@
-"""The channel between a daemon and the processes that compute for it on the same machine.
+"""Communication between a daemon and the processes that compute for it on the same host.
 
-Messages travel over a connection, and vectors lie in shared memory. Shared calls have a second connection, for their own messages
-(protocols/shared_calls/messages.py)."""
+Messages use a socket or pipe, and vectors use shared memory. The default engine has a second connection for its own messages
+(protocols/shared_calls/messages.py). In this package, "the loop" is the process that runs the user's training loop.
+"""

@@ -1,6 +1,7 @@
 """Sends and receives the messages of the channel, as JSON.
 
-A script connects to its daemon over the loopback interface. Both prove with a key that they belong together."""
+A script connects to its daemon over the loopback interface. They authenticate each other with a shared key.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +37,7 @@ def open_connection(address: tuple[str, int], key: bytes) -> Connection:
 
 
 def send_at_once(connection: Connection) -> None:
-    """Make the connection blocking, and send each message at once. Otherwise, the system waits for more data after a part of one."""
+    """Make the connection blocking and set TCP_NODELAY, so that Nagle's algorithm does not delay the end of a message."""
     used = socket.socket(fileno=connection.fileno())
     try:
         used.setblocking(True)

@@ -1,4 +1,7 @@
-"""The messages between a daemon and a training loop that is the trainer of a gossip algorithm."""
+"""The messages between a daemon and a training loop that trains with a gossip algorithm.
+
+The two processes share the model as a flat vector. A site is a peer with private data, as in federated learning.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,12 @@ from grapevine.balancing.shards import Share
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
 
-#: The `position` of a run that has ended the phase in which the loop is.
+#: The value of `Mixed.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
 
 
 class Weight(NamedTuple):
-    """A weight outside the vector. name: with its shape and type."""
+    """Identifies a frozen weight, which is not in the model vector. `name` includes its shape and dtype."""
 
     name: str
     checksum: int
@@ -23,7 +26,13 @@ class Weight(NamedTuple):
 
 
 class Frozen(NamedTuple):
-    """The weights at these places of `Model.frozen`. Without a path, the daemon requests them. With one, it brings those of that peer."""
+    """Transfers frozen weights between the daemon and the loop.
+
+    Attributes:
+        numbers: Their indices in `Model.frozen`.
+        path: The file with the weights; empty if the daemon requests them.
+        peer: The peer that they come from.
+    """
 
     numbers: tuple[int, ...]
     path: str = ""
@@ -31,7 +40,13 @@ class Frozen(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """Precedes `Finish` if the loop has got the mean. The fields are those of `LoopProgress`."""
+    """From the loop, before `Finish`: it ended its training phase with the average of all models.
+
+    Attributes:
+        goes_on: Whether the script begins another phase.
+        trained: A checksum of the mixed weights at the end of the script.
+        untrained: A checksum of all other weights and buffers at the end of its last training loop.
+    """
 
     goes_on: bool
     trained: int = 0
@@ -39,11 +54,20 @@ class Ended(NamedTuple):
 
 
 class Model(NamedTuple):
-    """The loop begins a phase, and has written its model [num_elements] to a file that both use from now on. It waits for `Joined`.
+    """From the loop: it begins a training phase with this model, and waits for `Joined`.
 
-    num_params, fingerprint: as in `Layout`. names: JSON with (the first element, the shape, the type) of each weight; null: not there.
-    gradient_path, shapes: if the loop exchanges gradients, the file of `GradientSlots`, and the shapes of its slots.
-    private: as in `LoopProgress`."""
+    Attributes:
+        path: The file with the model vector, which both processes map from now on.
+        num_elements: The length of that vector.
+        num_params: How many of its elements are parameters. The float buffers follow them.
+        fingerprint: A hash of the tensors' names, shapes and dtypes, which must match on all peers.
+        names: JSON with the (offset, shape, dtype) of each weight; null for a weight that is not in the vector.
+        frozen: The weights outside the vector.
+        private: A 16-bit checksum of the buffers that must stay at the site.
+        gradient_path: The file of `GradientSlots`, if the loop exchanges gradients.
+        shapes: The shapes of those slots.
+        freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
+    """
 
     path: str
     num_elements: int
@@ -59,17 +83,21 @@ class Model(NamedTuple):
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
 OLD_RUN: Final = SitePlan(former_steps=-1)
-#: The number of a step, from 1, and that of a sum in this step.
+#: Identifies an all-reduce: (the step, counted from 1; the all-reduce's index within that step).
 SumKey: TypeAlias = tuple[int, int]
-#: The flag of a slot whose optimizer makes a step: without a gradient, and with one.
+#: The flag of a gradient slot whose optimizer takes a step: whether its gradient is absent or present.
 ABSENT, PRESENT = 1.0, 2.0
 NUM_MARKS: Final = 16
 
 
 class MixGradient(NamedTuple):
-    """The loop has written a gradient of so many samples. The daemon mixes it with those of the neighbours, and returns this message.
+    """From the loop: mix the gradient in shared memory with those of the neighbours. The daemon replies with the same message.
 
-    opened: as in `Moved`. is_first: whether it is the first gradient of a step."""
+    Attributes:
+        opened: The round id from the last `Mixed`.
+        samples: The number of samples behind the gradient.
+        is_first: Whether it is the first gradient of a step.
+    """
 
     opened: int
     samples: float
@@ -77,10 +105,20 @@ class MixGradient(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """The loop has written a gradient for the sum `key`, and waits for this sum. stride: that of its `SitePlan`.
+    """From the loop: a gradient is in shared memory, and the loop waits for its all-reduce.
 
-    applied: the last sum in its weights. overflows: its GradScaler must skip the step. settings: as in `Contribution`, with this
-    learning `rate`. marks: half of NUM_MARKS are weights, and the others are norms of tensors. should_freeze: as in `FeatureShift`."""
+    Attributes:
+        key: Identifies the all-reduce.
+        applied: The last all-reduce whose result the loop applied to its weights.
+        weight: The gradient's weight in the average.
+        is_finite: Whether the gradient is finite.
+        overflows: Whether the loop's GradScaler must skip the step.
+        settings: The optimizer's hyperparameters, as JSON.
+        rate: The learning rate.
+        marks: `NUM_MARKS` values for detecting drift. Half are weights, and half are tensor norms.
+        stride: This site contributes a batch to one in this many steps.
+        should_freeze: Whether the site requests freezing BatchNorm, because its features differ too much from those of all sites.
+    """
 
     key: SumKey
     applied: SumKey
@@ -95,7 +133,13 @@ class Offer(NamedTuple):
 
 
 class Gain(NamedTuple):
-    """As in `Pace`."""
+    """The speedup that the loop measured.
+
+    Attributes:
+        gain: The speedup over a single machine.
+        limit: The main bottleneck; empty if the speedup is good.
+        reason: The explanation of that bottleneck and its fix, for the user.
+    """
 
     gain: float = 1.0
     limit: str = ""
@@ -103,13 +147,28 @@ class Gain(NamedTuple):
 
 
 class Moved(NamedTuple):
-    """The loop reports what it has done since its last report, and waits for `Mixed`.
+    """From the loop: its progress since the last report. It then waits for `Mixed`.
 
-    steps: all that it has made or skipped. opened: as in the last `Mixed`. has_moved: whether it has written its changed model to the
-    vector. is_full: it makes no more steps with this model. leaves: it has left its training loop, and needs the mean of all models.
-    fraction: its samples divided by those of the whole batches. batch_size, min_samples: as in `divide`.
-    num_stepped: how many optimizers have made their part of the last step. rates: as in `LoopProgress`.
-    step_seconds: of a typical one of these steps, without the longest, which can contain a validation."""
+    Attributes:
+        steps: The total number of steps that it took or skipped.
+        opened: The round id from the last `Mixed`.
+        has_moved: Whether it wrote its updated model to the vector.
+        is_full: Whether it takes no more steps with this model.
+        leaves: Whether it left its training loop, and needs the average of all models.
+        num_steps: The number of steps that this report covers.
+        samples: The number of samples in these steps.
+        fraction: Its samples as a fraction of the full batches.
+        seconds: The duration of these steps.
+        loss: The training loss, or NaN.
+        batch_size: The size of a full batch; 0 if unknown.
+        min_samples: The minimum size of a non-empty shard.
+        gain: The measured speedup.
+        num_stepped: How many optimizers have stepped in the last step.
+        rates: The learning rates that the script set for the first optimizers of a step.
+        offer: A gradient to all-reduce, if any.
+        keeps_training: Whether its steps still count after another site finishes (`--keep-training`).
+        step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
+    """
 
     steps: int = 0
     opened: int = 0
@@ -132,10 +191,15 @@ class Moved(NamedTuple):
 
 
 class Averaged(NamedTuple):
-    """The loops of the last mean. num_lost: how many it lacks. most_steps: of one loop.
+    """Describes the last average of all models.
 
-    is_premature: whether all of them have ended while they were skipping steps. began: as in `LoopProgress`.
-    missing: the sites whose data some steps lack."""
+    Attributes:
+        num_lost: How many loops are missing from it.
+        most_steps: The largest step count of any loop.
+        is_premature: Whether all loops ended while they were skipping steps.
+        began: The step count from which all scripts continue after this average.
+        missing: The sites whose data are missing from some steps.
+    """
 
     num_lost: int = 0
     most_steps: int = 0
@@ -145,14 +209,29 @@ class Averaged(NamedTuple):
 
 
 class Mixed(NamedTuple):
-    """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
+    """The daemon's reply to `Moved`: the model and the shard with which the loop continues.
 
-    position: the loop skips its steps before this one. is_over: it skips all steps of this training loop. state: a file with the state of
-    the optimizers after `state_steps` steps, or empty. num_stepped: as in `Moved`, at this position. began_at: when the run has begun.
-
-    For sites: last: after so many steps, another one has ended its loop. rates: as in `Rates.highest`. work: this site's fraction of all.
-    For gradients: sum: the answer to an `Offer`. applied: the last sum in the new model. moments: a file with the common state of the
-    optimizers after it. has_drifted: as in `GradientRing`. frozen_at: as in `SumLog`."""
+    Attributes:
+        opened: Identifies the round that the loop's model belongs to.
+        has_model: Whether the vector holds a new model.
+        share: The loop's shard of each batch.
+        position: The loop skips the steps before this one.
+        is_over: Whether it skips all remaining steps of this training loop.
+        state: The path of an optimizer state to load, or "".
+        state_steps: The number of steps that this state includes.
+        averaged: Describes the last average of all models.
+        num_stepped: How many optimizers have stepped at `position`.
+        began_at: When the run began.
+        last: For sites: the step count at which another site ended its loop.
+        rates: For sites: each optimizer's highest learning rate among the largest other sites; empty while this site's own schedule
+            applies.
+        work: For sites: this site's fraction of the total work.
+        sum: With gradient all-reduce: the reply to an `Offer`.
+        applied: With gradient all-reduce: the last all-reduce that the new model includes.
+        moments: With gradient all-reduce: the path of the common optimizer state after `applied`.
+        has_drifted: Whether this peer ever had to copy a state because its weights diverged.
+        frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
+    """
 
     opened: int = 0
     has_model: bool = False
@@ -175,7 +254,7 @@ class Mixed(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """The daemon needs a report after the present step, for instance because a round has opened."""
+    """From the daemon: send a report after the current step, for instance because a round began."""
 
 
 GossipMessage: TypeAlias = Frozen | Ended | Model | Lengths | SitePlan | MixGradient | Moved | Mixed | Opened

@@ -6,8 +6,14 @@ from typing import NamedTuple
 
 
 class Compute(NamedTuple):
-    """Compute the gradient of the samples with these indices. seed, position: as in `LocalGradientWorker.compute`. is_loaded: whether the
-    daemon has written new parameters to the shared vector."""
+    """From the daemon: compute the gradient of a micro-batch.
+
+    Attributes:
+        indices: The samples' indices in the data set.
+        seed: The seed of the peer's `SampleStream`.
+        position: The micro-batch's position in that stream.
+        is_loaded: Whether the daemon wrote new parameters to the shared vector.
+    """
 
     indices: list[int]
     seed: int = 0
@@ -16,7 +22,13 @@ class Compute(NamedTuple):
 
 
 class Computed(NamedTuple):
-    """The gradient is in the shared vector now. error: the error of the task, or "". The other fields: as in `Chunk`."""
+    """From the worker: the gradient is in the shared vector.
+
+    Attributes:
+        loss_sum: The sum of the samples' losses.
+        is_finite: Whether all gradients and losses are finite.
+        error: The task's error message, or "".
+    """
 
     loss_sum: float
     is_finite: bool

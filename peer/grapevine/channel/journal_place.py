@@ -1,4 +1,4 @@
-"""Tells the scripts of a command where the journal of their files is (script/file_access/journal.py)."""
+"""Passes the location of the file journal (script/file_access/journal.py) from the launcher to its scripts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ JOURNALS: Final = ".journal"
 
 
 class JournalPlace(NamedTuple):
-    """A file in the temporary folder of the command.
+    """The location of the journals, stored as a file in the command's temporary folder.
 
     Attributes:
         folder: The absolute path of the folder with the journals.
@@ -27,7 +27,7 @@ class JournalPlace(NamedTuple):
 
     @classmethod
     def load(cls, temporary: Path) -> JournalPlace | None:
-        """Return None if the command needs no journal."""
+        """Read the location, or return None if the command needs no journal."""
         try:
             return cls(*json.loads((temporary / NAME).read_text()))
         except (OSError, ValueError):

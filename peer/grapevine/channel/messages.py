@@ -6,9 +6,9 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.wire.encoding import Amount
 
-#: A script enters with its number plus this one for a connection without messages, which shows that the daemon still runs.
+#: A script adds this offset to `Enter.number` for a connection that carries no messages, and only shows that the daemon is alive.
 FOR_LIFE: Final = 2000
-#: A script has a second connection for shared calls (grapevine/protocols/shared_calls). It enters with its number plus this one.
+#: The same offset for the default engine's connection (grapevine/protocols/shared_calls).
 FOR_CALLS: Final = 1000
 
 
@@ -16,28 +16,37 @@ FOR_CALLS: Final = 1000
 
 
 class Enter(NamedTuple):
-    """The first message of a loop. number: its number among the loops of this daemon, from 0."""
+    """The first message on a connection. `number` is the loop's index among this daemon's loops, like a local rank."""
 
     number: int
 
 
 class Saved(NamedTuple):
-    """The loop has written its state to a file, because another machine needs it. With gossip, the path is empty if that has failed.
+    """The loop wrote its training state to a file for another peer.
 
-    steps: with gossip, how many steps the state contains."""
+    Attributes:
+        path: The file. With gossip, it is empty if saving failed.
+        steps: With gossip, the number of steps that the state includes.
+    """
 
     path: str
     steps: int = 0
 
 
 class Exported(NamedTuple):
-    """The reply to `Export`. path: the file with the weights; empty if the loop can't write it."""
+    """The reply to `Export`. `path` is the file with the weights, or empty if the loop could not write it."""
 
     path: str
 
 
 class Advanced(NamedTuple):
-    """Where the loop computes, and which fraction of its training is done. counter: what has counted this; empty: it is unknown."""
+    """Reports the loop's device and progress.
+
+    Attributes:
+        device: The device that it trains on.
+        counter: The source of the progress, such as Trainer or a tqdm bar; empty if the progress is unknown.
+        fraction: The completed fraction of the training.
+    """
 
     device: str = ""
     counter: str = ""
@@ -45,22 +54,31 @@ class Advanced(NamedTuple):
 
 
 class Finish(NamedTuple):
-    """The loop has ended normally. The daemon replies with `Save` while other machines need the final state, and then with `Left`."""
+    """The loop ended normally. The daemon replies with `Save` while other peers need the final state, and then with `Left`."""
 
 
 class Interrupt(NamedTuple):
-    """The loop ends, but the others go on, for instance after ctrl-C. If it ends without this message or `Finish`, it has failed."""
+    """The loop exits early, for instance after ctrl-C, and the other peers continue.
+
+    An exit without this message or `Finish` counts as a failure.
+    """
 
 
 # from the daemon
 
 
 class Joined(NamedTuple):
-    """This machine is a part of the cluster now. seed: a random number that all machines have. peer: the number of this machine.
+    """This peer joined the cluster.
 
-    num_others: how many other machines are there. address: that of this peer. page: its web page, or "".
-    entry: where more machines can join, if that is a forwarder.
-    has_other_buffers: with gossip, whether the private buffers of the sites differ."""
+    Attributes:
+        seed: The random seed that all peers share.
+        peer: This peer's id.
+        num_others: The number of other peers.
+        address: This peer's address.
+        page: The URL of its web page, or "".
+        has_other_buffers: With gossip, whether the private buffers of the sites differ.
+        entry: The address at which more peers can join, if that is a forwarder.
+    """
 
     seed: int
     peer: int
@@ -72,31 +90,40 @@ class Joined(NamedTuple):
 
 
 class Others(NamedTuple):
-    """The number of other machines has changed. departure: why it has fallen, if that is known."""
+    """The number of other peers changed. `departure` is the reason for a decrease, if known."""
 
     num_others: int
     departure: Literal["", "ended", "lost"] = ""
 
 
 class Save(NamedTuple):
-    """Another machine needs the final state of the loop. The loop replies with `Saved`."""
+    """Another peer needs the final state of the loop. The loop replies with `Saved`."""
 
 
 class Export(NamedTuple):
-    """`grapevine export` needs the weights of the loop, as soon as they are right."""
+    """`grapevine export` needs the loop's weights, as soon as they are up to date."""
 
 
 class Left(NamedTuple):
     """The reply to `Finish`: the loop may exit.
 
-    With gossip: difference: why the final models differ, or empty. goes_on: whether the daemon waits for the `Model` of the next phase."""
+    Attributes:
+        difference: With gossip, why the final models differ, or "".
+        goes_on: With gossip, whether the daemon waits for the `Model` of the next training phase.
+    """
 
     difference: str = ""
     goes_on: bool = False
 
 
 class DaemonFailed(NamedTuple):
-    """The daemon ends because of an error. sentence: the error message. code: the exit code. is_refusal: as in `Failed`."""
+    """The daemon is exiting because of an error.
+
+    Attributes:
+        sentence: The error message.
+        code: The exit code.
+        is_refusal: Whether the loop must exit too. Otherwise it may continue alone.
+    """
 
     sentence: str
     code: int

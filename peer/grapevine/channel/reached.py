@@ -1,4 +1,4 @@
-"""The file in which a script tells its launcher how far it is."""
+"""The file through which a script reports its progress to its launcher."""
 
 from __future__ import annotations
 
@@ -9,26 +9,32 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-#: The start of the notice for a script that has written its results, but whose run lacked a site at its end.
+#: The prefix of the warning for a script that wrote its results, although a site was missing at the end of the run.
 ENDED_WITHOUT: Final = "the run ended without"
 
 
 class Reached(NamedTuple):
-    """How far a script is. unsaved: the files that it has not written, because it was fast-forwarding.
+    """A script's progress, as its launcher sees it.
 
-    missing_sites: the notice that starts with ENDED_WITHOUT, or an empty string."""
+    Attributes:
+        steps: The number of steps so far.
+        unsaved: The files that the script did not write, because it was fast-forwarding.
+        missing_sites: The warning that starts with `ENDED_WITHOUT`, or "".
+    """
 
     steps: int = 0
     unsaved: Sequence[str] = ()
     missing_sites: str = ""
 
     def save(self, folder: Path) -> None:
+        """Replace the file atomically, ignoring I/O errors."""
         with contextlib.suppress(OSError):
             (folder / "reached.new").write_text(json.dumps(self))
             os.replace(folder / "reached.new", folder / "reached")
 
     @classmethod
     def load(cls, folder: Path) -> Reached:
+        """Read the file, or return the defaults if it is missing or invalid."""
         with contextlib.suppress(OSError, ValueError):
             return cls(*json.loads((folder / "reached").read_text()))
         return cls()

@@ -1,6 +1,7 @@
-"""The request of a script that `grapevine run` starts it again, because its fast-forward can't skip the batches of a loader.
+"""Lets a script request a restart from `grapevine run`, because its fast-forward can't skip the batches of a data loader.
 
-With `--split loader`, a script makes this request if it has ended in skipped steps. After the restart, it skips none."""
+With `--split loader`, a script requests this if it ended while skipping steps. After the restart, it skips none.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +16,12 @@ _FILE: Final = "reload.json"
 
 
 class Reload(NamedTuple):
-    """The name of a loader or ALL_LOADERS, and why its batches must be loaded."""
+    """A restart request, stored as a file.
+
+    Attributes:
+        loader: The name of the loader whose batches must not be skipped, or `ALL_LOADERS`.
+        reason: Why its batches must be loaded.
+    """
 
     loader: str
     reason: str

@@ -1,4 +1,4 @@
-"""The messages between a daemon and a training loop that shares its batches (`--split loader`)."""
+"""The messages between a daemon and a training loop that uses loader sharding (`--split loader`)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,14 @@ from grapevine.balancing.shards import Share
 
 
 class Ready(NamedTuple):
-    """The loop has its model, and reads its first batch now. It waits for `Start` or `Restore`. after: the kind of its last gradient.
+    """The loop built its model, and is about to read its first batch. It waits for `Start` or `Restore`.
 
-    whole_seconds: the duration of a step with a whole batch. digest: identifies the state of the loop; None: unknown.
-    num_elements: the size of its gradient, as in `Join`; 0: the machine must not rest."""
+    Attributes:
+        after: Identifies the optimizer and the parameter shapes of its last gradient.
+        whole_seconds: The duration of a step with a full batch.
+        digest: A hash of the loop's training state; None if unknown.
+        num_elements: The size of its gradient, in compressed bytes with `--compress`. With 0, the peer is never made idle.
+    """
 
     after: str
     whole_seconds: float
@@ -23,7 +27,7 @@ class Ready(NamedTuple):
 
 
 class Memory(NamedTuple):
-    """The loop has made a file for a vector. number: identifies the vector in `Step`."""
+    """The loop created a file for a shared vector. `Step` refers to that vector by `number`."""
 
     number: int
     path: str
@@ -31,7 +35,7 @@ class Memory(NamedTuple):
 
 
 class Alone(NamedTuple):
-    """The steps that a loop has made without its daemon since its last message."""
+    """The steps that a loop took without its daemon since its last message."""
 
     num_steps: int = 0
     samples: float = 0.0
@@ -39,10 +43,18 @@ class Alone(NamedTuple):
 
 
 class Step(NamedTuple):
-    """The loop has computed the gradient of its part of a batch, and waits for the sum. memory: the number of the vector.
+    """The loop computed the gradient of its shard, and waits for the all-reduce.
 
-    seconds, samples: how long it has computed, and for how many samples. num_ahead: how many batches its data loader has
-    requested in advance. loss: of this machine's part, or None. scratch: with `--compress`, the number of `Factors.scratch`."""
+    Attributes:
+        memory: The number of the shared vector that holds the gradient.
+        about: The gradient's metadata.
+        seconds: The compute time.
+        samples: The number of samples in the shard.
+        num_ahead: How many batches the data loader prefetched.
+        alone: The steps taken without the daemon since the last message.
+        loss: The shard's loss, or None.
+        scratch: With `--compress`, the number of the shared vector `Factors.scratch`.
+    """
 
     memory: int
     about: Contribution
@@ -55,13 +67,13 @@ class Step(NamedTuple):
 
 
 class Project(NamedTuple):
-    """The request for the second vector of `--compress`, and also its answer."""
+    """With `--compress`, the daemon's request for the second PowerSGD factor. The loop replies with the same message."""
 
     number: int
 
 
 class Skipping(NamedTuple):
-    """The loop still skips the steps before its last state. If the training is complete, the daemon replies with `StopSkipping`."""
+    """The loop is still skipping the steps that its loaded state includes. If training is over, the daemon replies `StopSkipping`."""
 
 
 class CheckpointState(NamedTuple):
@@ -86,16 +98,30 @@ class CheckpointState(NamedTuple):
 
 
 class Start(NamedTuple):
-    """The loop may begin. saves: whether it must first send its state (`Saved`)."""
+    """The loop may start training.
+
+    Attributes:
+        share: Its shard of each batch.
+        saves: Whether it must first send its state (`Saved`).
+    """
 
     share: Share
     saves: bool
 
 
 class Summed(NamedTuple):
-    """The gradient of the whole batch is in the vector now. num_behind: how many steps the loop is late. saves: whether it must send its
-    state (`Saved`) after this step. alone_seconds: for how long the loop may go on without the daemon, because no other machine takes
-    part. has_rounded: whether a vector has travelled with 8 bits so far."""
+    """The all-reduce is complete, and the shared vector holds the gradient of the full batch.
+
+    Attributes:
+        sum: The result's metadata.
+        share: The loop's next shard assignment, if there is one.
+        num_behind: How many steps the loop is behind.
+        saves: Whether it must send its state (`Saved`) after this step.
+        alone_seconds: How long it may continue without the daemon, because no other peer takes part.
+        has_rounded: Whether any vector was quantized to int8 so far.
+        round_trip: The round-trip time to the farthest peer, in seconds; 0 if unknown.
+        needs_checkpoint: Whether the loop must send a `CheckpointState` after this step.
+    """
 
     sum: Sum
     share: Share | None
@@ -103,12 +129,19 @@ class Summed(NamedTuple):
     saves: bool
     alone_seconds: float = 0.0
     has_rounded: bool = False
-    round_trip: float = 0.0  # as in `Pace`
-    needs_checkpoint: bool = False  # whether the loop must send a `CheckpointState` after this step
+    round_trip: float = 0.0
+    needs_checkpoint: bool = False
 
 
 class Restore(NamedTuple):
-    """The loop must continue with the state in this file, and skip the steps that it contains. is_final: as in `Load`."""
+    """The loop must load a training state, and skip the steps that it includes.
+
+    Attributes:
+        path: The file with the state.
+        share: The loop's shard of each batch.
+        is_final: Whether this is the state at the end of training.
+        is_checkpoint: Whether it comes from a checkpoint rather than another peer.
+    """
 
     path: str
     share: Share
@@ -121,13 +154,17 @@ class StopSkipping(NamedTuple):
 
 
 class Resting(NamedTuple):
-    """The steps are faster without this machine. link_seconds: as in `Rested`."""
+    """This peer is idle, because steps are faster without it.
+
+    Attributes:
+        link_seconds: How long its link takes to transfer a gradient, if that is the reason; otherwise 0.
+    """
 
     link_seconds: float
 
 
 class TrainingEnded(NamedTuple):
-    """The training is complete. The loop must make no more steps. has_model: if not, the process must exit."""
+    """Training is complete, so the loop must take no more steps. Unless `has_model` is set, the process must exit."""
 
     has_model: bool
 

@@ -1,4 +1,4 @@
-"""Vectors and states in memory that two processes use: a file that both map, or memory that was mapped before a fork."""
+"""Shares vectors and training states between processes, through a memory-mapped file or memory that was mapped before a fork."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 
 
 def make_file(num_bytes: int = 0) -> Path:
-    """Make a temporary file, filled with so many zeros.
+    """Create a temporary file of `num_bytes` zeros.
 
-    If the folder for temporary files is full or missing, use shared memory. Raises OSError if that fails too."""
+    Fall back to /dev/shm if the temporary folder is full or missing. Raises OSError if that fails too.
+    """
     try:
         return _make_file(None, num_bytes)
     except OSError as error:
@@ -30,12 +31,12 @@ def make_file(num_bytes: int = 0) -> Path:
 
 
 def _make_file(folder: str | None, num_bytes: int) -> Path:
-    if num_bytes > shutil.disk_usage(folder or tempfile.gettempdir()).free:  # another machine can name any size
+    if num_bytes > shutil.disk_usage(folder or tempfile.gettempdir()).free:  # the size can come from a remote peer
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     descriptor, name = tempfile.mkstemp(prefix="grapevine-", dir=folder)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            for start in range(0, num_bytes, 1 << 20):  # a file with holes could exceed the space of the disk later
+            for start in range(0, num_bytes, 1 << 20):  # a sparse file could run out of disk space later
                 file.write(bytes(min(1 << 20, num_bytes - start)))
     except OSError:
         remove_file(Path(name))
@@ -44,9 +45,13 @@ def _make_file(folder: str | None, num_bytes: int) -> Path:
 
 
 def map_vector(path: Path | None, num_elements: int, dtype: torch.dtype | None = None) -> Tensor:
-    """Return a vector [num_elements] of float32 or another type, in memory that other processes can use too.
+    """Return a vector in memory that other processes can share.
 
-    path: the file that they all map. None: the memory has no file, and is shared with the processes that are forked from this one later."""
+    Args:
+        path: The file to map. With None, the memory is anonymous, and is shared with processes that are forked later.
+        num_elements: The length of the vector.
+        dtype: Its type; float32 by default.
+    """
     import torch  # loading torch takes seconds, and not every user of this module needs vectors
 
     dtype = dtype or torch.float32
@@ -58,14 +63,14 @@ def map_vector(path: Path | None, num_elements: int, dtype: torch.dtype | None =
 
 
 def take_vector(path: Path, num_elements: int, dtype: torch.dtype | None = None) -> Tensor:
-    """Return the vector in a file of the other process, and delete the file."""
+    """Map a file that the other process created as a vector, and delete the file."""
     vector = map_vector(path, num_elements, dtype)
     remove_file(path)
     return vector
 
 
 def take_bytes(path: str) -> Tensor:
-    """Return all bytes in a file of the other process, and delete the file."""
+    """Map an entire file that the other process created as a uint8 vector, and delete the file."""
     import torch
 
     return take_vector(Path(path), os.path.getsize(path), torch.uint8)

@@ -1,4 +1,4 @@
-"""The layout of the file through which a script with gossip and its daemon pass gradients."""
+"""The layout of the file through which a gossip script and its daemon pass gradients: a slot per tensor, then a flag per slot."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def make_slots(shapes: Shapes) -> Path:
 
 
 def map_slots(path: Path, shapes: Shapes) -> tuple[list[Tensor], Tensor]:
-    """Return the flat slots, and their flags [slots]."""
+    """Map the file, and return a flat view of each slot and the vector of flags."""
     *slots, flags = map_vector(path, sum(sizes := _sizes(shapes))).split_with_sizes(sizes)
     return slots, flags
 

@@ -1,4 +1,4 @@
-"""The names of the environment variables that launchers set for a script or a machine."""
+"""The names of the environment variables that launchers set for a script or a host."""
 
 from __future__ import annotations
 
@@ -6,25 +6,24 @@ from typing import Final
 
 #: The address of the daemon and its key.
 DAEMON: Final = "GRAPEVINE_LOOP"
-#: The number of cores, if several loops on this computer share them.
+#: The number of cores, if several scripts on this host share them.
 CORES: Final = "GRAPEVINE_CORES"
-#: The time at which the scripts of this computer were started, if others run in the same folder.
+#: The start time of this host's scripts, if others run in the same folder.
 STARTED: Final = "GRAPEVINE_STARTED"
-#: A folder for the files of a loop that nobody needs after the run.
+#: A folder for a script's temporary files.
 FILES: Final = "GRAPEVINE_FILES"
 #: A file to which the first script adds its warnings, so that those of the others are not repeated.
 WARNINGS: Final = "GRAPEVINE_WARNINGS"
 #: The folder of a script that must not write results (launch/folders/private_copy.py).
 PRIVATE: Final = "GRAPEVINE_PRIVATE"
-#: The name that ssh and Slurm give the cluster, as HOST:PORT. Their machines can have different `--join` addresses.
+#: The cluster's name under ssh and Slurm, as HOST:PORT. It is needed because hosts can have different `--join` addresses.
 CLUSTER: Final = "GRAPEVINE_CLUSTER"
-#: The number that ssh and Slurm give a machine's first process, for `{peer}`. A colon and the
-#: distance between its numbers can follow.
+#: The value of `{peer}` for a host's first process under ssh and Slurm. A colon and the stride for its other processes can follow.
 FIRST: Final = "GRAPEVINE_FIRST"
 #: A file that always has the number of steps of the first script (launch/ssh/agent.py).
 STEPS: Final = "GRAPEVINE_STEPS"
-#: Until this file exists, a script that has failed before its first step stays in the cluster. The scripts of other hosts begin only when
-#: they have joined it, and would otherwise meet the same error one after the other.
+#: Until this file exists, a script that failed before its first step stays in the cluster. Scripts on other hosts start only after joining,
+#: and would otherwise hit the same error one after another.
 HOLD: Final = "GRAPEVINE_HOLD"
 #: The file that a child of a script creates if it has not used the cluster (script/children.py).
 UNUSED: Final = "GRAPEVINE_UNUSED"

@@ -1,1 +1,1 @@
-"""Shared calls in the daemon: driver.py runs the protocol, and sums.py the large all-reduces."""
+"""The daemon's side of the default engine: driver.py runs the protocol, and sums.py performs the large all-reduces."""

@@ -1,4 +1,4 @@
-"""`grapevine run --checkpoint`: writes the state of a script to the disk with its log, and loads both."""
+"""Implements `grapevine run --checkpoint` for the default engine. A checkpoint holds the script's training state and the log."""
 
 from __future__ import annotations
 
@@ -30,7 +30,13 @@ BATCH_SECONDS: Final = 60.0
 
 
 class CallCheckpoints:
-    """The checkpoints of one machine. seed: of the run."""
+    """Saves and restores the checkpoints of one peer.
+
+    Args:
+        request: The user's options.
+        seed: The run's random seed.
+        log: The peer's log.
+    """
 
     def __init__(self, request: ClusterRequest, seed: int, log: Log) -> None:
         self._saver, self._seed = ScriptSaver(request), seed
@@ -38,7 +44,15 @@ class CallCheckpoints:
         self._events = asyncio.get_running_loop()
 
     async def resume(self, member: Member, store: Callable[[memoryview], Path]) -> None:
-        """Give a member the newest checkpoint, if there is one. store: writes a state for the script. Raises ConfigError."""
+        """Load the newest checkpoint, if there is one.
+
+        Args:
+            member: The peer that resumes.
+            store: Writes the training state to a file for the script, and returns its path.
+
+        Raises:
+            ConfigError: If the checkpoint can't be loaded.
+        """
         if (found := await asyncio.to_thread(self._saver.read_newest)) is None:
             return
         facts: list[Fact] = []
@@ -57,17 +71,19 @@ class CallCheckpoints:
         member.resume(facts, found.header.frontier, found.header.position, str(file))
 
     def tick(self, member: Member, now: float) -> None:
+        """Request the script's state if a checkpoint is due."""
         if not member.status.has_ended and self._saver.take_due(now):
             member.request_state()
 
     def save(self, saved: Saved, state: Tensor | None) -> None:
-        """Write a state of the script on a thread. state: None if the script could not save it."""
+        """Write a checkpoint on a background thread. `state` is None if the script could not save it."""
         offer = saved.offer
         header = files.Header(offer.position, saved.frontier, offer.steps, self._seed, self._saver.words, {})
         write = None if state is None else partial(self._write, header, saved, state)
         self._saver.save(header, write, offer.seconds, is_final=offer.is_final)
 
     def _write(self, header: files.Header, saved: Saved, state: Tensor, newest: files.Header | None) -> files.Header:
+        """Write a checkpoint, and return its header. Reuse the log files of `newest` if possible. A final checkpoint has no log."""
         header = header._replace(sources=json.loads(saved.offer.sources))
         if saved.offer.is_final:
             files.write(self._saver.folder, header, None, state.numpy().data)
@@ -81,7 +97,7 @@ class CallCheckpoints:
         return newest.seed == self._seed and self._writer.can_extend(newest)
 
     def _batches(self, after: Position, last: Position) -> Iterator[list[Record]]:
-        """Yield a range of the log, on a thread. The event loop owns the log, so it reads each batch. Raises OSError."""
+        """Yield a range of the log to the writer thread. Each batch is read on the event loop, which owns the log. Raises OSError."""
         while after < last:
             batch, after = asyncio.run_coroutine_threadsafe(self._batch(after, last), self._events).result(
                 BATCH_SECONDS
@@ -100,7 +116,7 @@ class CallCheckpoints:
 
 
 def _records_of(checkpoint: files.Checkpoint, facts: list[Fact]) -> Iterator[Record]:
-    """Yield the log of a checkpoint of any format, and add its facts to a list."""
+    """Yield the log records of a checkpoint in any format, and append its shared values to `facts`."""
     for message in checkpoint.messages():
         if isinstance(message, Fact):
             facts.append(message)

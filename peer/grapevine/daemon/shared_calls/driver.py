@@ -1,4 +1,4 @@
-"""Runs the protocol of shared calls (protocols/shared_calls) for one script: it connects it with the links, the script and the clock."""
+"""Connects the default engine's protocol (protocols/shared_calls) to the network, the clock and one script."""
 
 from __future__ import annotations
 
@@ -31,20 +31,34 @@ from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
 
-#: A larger reply is sent by a thread, because a script that is paused would otherwise stop the daemon.
+#: Larger replies are sent from a thread, because a suspended script would otherwise block the daemon.
 INLINE_BYTES: Final = 1 << 15
-#: A state is kept for so many seconds, and then as long as a machine copies one.
+#: A saved training state is kept for this many seconds, and beyond that while any peer is downloading a state.
 STATE_SECONDS: Final = 5.0
-#: The round trip to the leader is the shortest of so many last ones, because one that spans a pause says nothing about the link.
+#: The round-trip time to the leader is the minimum of this many recent measurements, which filters out those that span a pause.
 NUM_DELAYS: Final = 3
 MAX_DELAY_SECONDS: Final = 2.0
 
 
 class CallDriver:
-    """All methods run on the event loop.
+    """Does the I/O for one peer's `Member`: it feeds in events, sends the resulting messages, and executes the actions.
 
-    neighbors: the other scripts of this daemon, which need no network. addresses: of all peers. on_totals: gets what the script has
-    computed before and now. state: the last one that the script has saved for another machine."""
+    All public methods run on the event loop.
+
+    Args:
+        member: The protocol state peer.
+        transport: The connections to other peers.
+        neighbors: The drivers of this daemon by peer id, which are reached without the network. This driver adds itself.
+        addresses: The addresses of all peers.
+        on_totals: Called with the script's previous and current totals.
+        changes: Logs changes of the leader and the plan.
+
+    Attributes:
+        totals: The script's latest totals.
+        state: The training state that the script last saved, for another peer or a checkpoint.
+        checkpoints: Set by the caller if checkpoints are enabled.
+        sums: Performs the large all-reduces.
+    """
 
     def __init__(
         self,
@@ -93,7 +107,7 @@ class CallDriver:
         self._script.listen(decode, self._on_request, self.close)
 
     def close(self) -> None:
-        """Take part no longer."""
+        """Leave the cluster, and release all resources."""
         if self._is_closed:
             return
         self.sums.leave_stream()
@@ -113,7 +127,7 @@ class CallDriver:
             remove_file(file)
 
     def parts(self) -> dict[int, float]:
-        """Return which part of the largest call each machine computes."""
+        """Return each peer's fraction of the batch in the most expensive sharded forward pass."""
         costs, teams = self.member.status.costs, self.member.plan.teams
         kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].whole_seconds, default=None)
         return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
@@ -146,6 +160,7 @@ class CallDriver:
             self._carry_out()
 
     def _on_request(self, ask: Message) -> None:
+        """Handle a message from the script: map the files that it names, and pass it on to the protocol."""
         if isinstance(ask, Progress):
             self.sums.fill(ask)
             return
@@ -166,6 +181,7 @@ class CallDriver:
         self._carry_out()
 
     def _tick(self) -> None:
+        """Refresh the round-trip times, free an expired state, and run the timers of checkpoints and the protocol."""
         now, peers = self._events.time(), self.member.peers
         self._timer = None
         peers.local = set(self._neighbors)
@@ -186,6 +202,7 @@ class CallDriver:
     # actions
 
     def _carry_out(self) -> None:
+        """Send the protocol's pending messages, execute its actions, and schedule the next tick."""
         member = self.member
         messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
         encoded: dict[int, bytes] = {}
@@ -205,6 +222,7 @@ class CallDriver:
             self._timer = self._events.call_later(max(member.next_at - self._events.time(), 0.001), self._tick)
 
     def _act(self, action: Action) -> None:
+        """Execute one action of the protocol, in the background if it could block."""
         match action:
             case Reduce(_, close, route, can_take_part=False):
                 self.sums.refuse(close, route)
@@ -232,17 +250,19 @@ class CallDriver:
         task.add_done_callback(self._tasks.discard)
 
     async def _reduce(self, reduce: Reduce, host: HostSum | None) -> None:
+        """Wait for an all-reduce, and notify the protocol even if it failed."""
         self.member.peers.num_transfers += 1
         try:
             if host is not None:
                 await self.sums.add_up(host, reduce.position, reduce.close, reduce.route)
-        except Exception:  # the script then computes the sum itself
+        except Exception:  # the script then computes the result itself
             log.exception("peer %d can't all-reduce a vector", self.member.slot)
         self.member.peers.num_transfers -= 1
         self.member.reduced(reduce.position, self._events.time())
         self._carry_out()
 
     async def _download(self, download: Download) -> None:
+        """Download another peer's training state to a file, and notify the protocol even if that failed."""
         file = ""
         try:
             if (neighbor := self._neighbors.get(download.donor)) is not None and neighbor.state is not None:
@@ -259,8 +279,9 @@ class CallDriver:
         self._carry_out()
 
     def _store(self, content: memoryview) -> Path:
+        """Write a training state to a temporary file for the script, and delete all but the two newest of these files."""
         path = make_file(content.nbytes)
-        for old in self._files[:-1]:  # the script has not taken it if it has sent another request meanwhile
+        for old in self._files[:-1]:  # left over if the script sent another request instead of loading it
             remove_file(old)
         self._files = [*self._files[-1:], path]
         path.write_bytes(content)

@@ -43,7 +43,11 @@ ADVICE: Final = "Free some space, or set TMPDIR to a folder on a larger disk"
 
 
 class LogStore:
-    """The `Store` of a daemon. It creates its file at the first write."""
+    """An SQLite implementation of `Store`. The database file is created at the first write.
+
+    Args:
+        window_bytes: How many bytes of the newest large values to keep in each retention tier.
+    """
 
     def __init__(self, window_bytes: int = WINDOW_BYTES) -> None:
         self.end = b""
@@ -53,6 +57,7 @@ class LogStore:
 
     @cached_property
     def _folder(self) -> str:
+        """The first writable temporary folder that is backed by a disk, or else the default one."""
         choices = tempfile.gettempdir(), "/var/tmp", os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
         return next((each for each in choices if os.access(each, os.W_OK) and not is_in_memory(each)), choices[0])
 
@@ -69,6 +74,7 @@ class LogStore:
         return database
 
     def append(self, records: Sequence[Record]) -> None:
+        """Add records and drop expired large values, in one transaction. Raises OSError, also if the disk is almost full."""
         stops, entries, large = self._stops.copy(), [], []
         for key, seconds, gap, tier, brief, full in records:
             if full:
@@ -102,6 +108,7 @@ class LogStore:
             raise self._failure(error) from None
 
     def _failure(self, error: Exception) -> OSError:
+        """Convert an error to OSError, and print a warning the first time."""
         reason = str(getattr(error, "strerror", error))
         if not self._has_warned:
             self._has_warned = True

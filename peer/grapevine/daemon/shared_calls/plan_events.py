@@ -1,4 +1,4 @@
-"""Writes each change of the leader and of the plan of shared calls to the log and the traces."""
+"""Reports changes of the leader and of the sharding plan in the daemon's log and traces."""
 
 from __future__ import annotations
 
@@ -17,21 +17,26 @@ log = logging.getLogger("grapevine.peer")
 
 
 class PlanEvents:
+    """Emits a log event, and a span if tracing is on, when a peer gets a new leader or plan."""
+
     def __init__(self, slot: int, spans: PeerSpans | None) -> None:
         self._slot, self._spans = slot, spans
         self._leader: int | None = None
         self._plan = Plan()
-        self._obstacles: set[str] = set()  # since the teams have changed
+        self._obstacles: set[str] = set()  # the bottlenecks reported since the shards last changed
 
     def see_leader(self, leader: int, step: int) -> None:
+        """Report the leader if it changed."""
         if leader != self._leader:
             self._leader, fields = leader, {"member": self._slot, "leader": leader, "round": step}
-            log.info("peer %d, step %d: peer %d is the leader", self._slot, step, leader, extra=event("leader", **fields))
+            log.info(
+                "peer %d, step %d: peer %d is the leader", self._slot, step, leader, extra=event("leader", **fields)
+            )
             if self._spans is not None:
                 self._spans.change("leader", fields)
 
     def see_plan(self, plan: Plan, costs: Mapping[int, Cost], step: int) -> None:
-        """A new kind of whole call with a known obstacle is no change."""
+        """Report the plan if its shards changed, or if it has a bottleneck that was not reported yet."""
         before, self._plan = self._plan, plan
         if plan is not before and (plan.teams != before.teams or {*plan.obstacles.values()} - self._obstacles):
             self._obstacles = {*plan.obstacles.values(), *(self._obstacles if plan.teams == before.teams else ())}
@@ -43,14 +48,19 @@ class PlanEvents:
 
 
 def _describe(plan: Plan, costs: Mapping[int, Cost]) -> str:
+    """Describe how each call signature is sharded, or why it is replicated."""
     ways = dict.fromkeys(costs, "replicated (still being timed, or peers are not ready)")
     ways |= {kind: f"replicated ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
     for kind, team in plan.teams.items():
         ways[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
-    return "; ".join(f"{_name(costs.get(kind))}: {ways[kind]}" for kind in sorted(ways)) or "all forward passes are replicated"
+    return (
+        "; ".join(f"{_name(costs.get(kind))}: {ways[kind]}" for kind in sorted(ways))
+        or "all forward passes are replicated"
+    )
 
 
 def _name(cost: Cost | None) -> str:
+    """Describe a call signature by its module, batch size and measured times."""
     if cost is None:
         return "other forward passes"
     times = {"replicated": cost.whole_seconds, "sharded": cost.shared_seconds}

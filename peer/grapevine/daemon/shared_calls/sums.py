@@ -1,7 +1,11 @@
-"""The large sums of one script that shares calls. The daemon adds up the vectors of its own scripts (allreduce/host_sum.py), and the gate
-all-reduces the result with the other hosts (allreduce/vector_sum.py).
+"""Performs the default engine's large all-reduces, hierarchically.
 
-A script that streams its vector gets each range of the sum at once. Otherwise the sum is kept until the script has got that far."""
+The daemon first reduces the vectors of its own scripts (allreduce/host_sum.py). The node leader then all-reduces the result with the other
+hosts (allreduce/vector_sum.py).
+
+A script that streams its vector gets each range of the result as soon as it is ready. Otherwise the result is buffered until the script
+requests it.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +25,30 @@ from grapevine.protocols.shared_calls.messages import FAILED, Position, Progress
 from grapevine.protocols.shared_calls.routes import between_gates, role_of, senders_of
 from grapevine.transport.base import ExchangeKey, Transport
 
-#: Sums that the script has not asked for yet take at most so many bytes, except for one. It copies a state if it misses one.
+#: The limit for buffered results, although one result is always kept. A script that misses a result copies another peer's state.
 MAX_KEPT_BYTES: Final = 1 << 29
-#: A gate remembers so many sums, because the other scripts of its daemon can get their decisions later.
+#: A node leader tracks this many all-reduces, because the other peers of its daemon can learn of them later.
 MAX_SUMS: Final = 8
-#: A sum fails if it has not ended so many seconds after the decision for a later one.
+#: An all-reduce fails if it is still running this many seconds after a later one was scheduled.
 OVERTAKEN_SECONDS: Final = 2.0
-#: Inside one host, the scripts get the sum in ranges of at most so many elements.
+#: On a single host, the result is delivered in ranges of at most this many elements.
 MAX_RANGE: Final = 1 << 21
 
 
 class CallSums:
-    """memory: the bytes that the script shares with the daemon. dtype: of the vector in there. neighbors: returns the sums of all scripts
-    of this daemon. writer: the one thread that writes large ranges into that memory. report: sends a message to the script."""
+    """Performs one peer's side of the large all-reduces, including the work of the node leader if it has that role.
+
+    Args:
+        slot: The peer's id.
+        transport: The connections to other peers.
+        neighbors: Returns the instances of all peers of this daemon, by id.
+        writer: The single thread that writes large ranges to `memory`.
+        report: Sends a progress message to the script.
+
+    Attributes:
+        memory: The buffer that the script shares with the daemon, as bytes.
+        dtype: The type of the vector in that buffer.
+    """
 
     def __init__(
         self,
@@ -47,19 +62,19 @@ class CallSums:
         self._slot, self._transport, self._neighbors = slot, transport, neighbors
         self._writer, self._report = writer, report
         self._remote = VectorSum(slot, transport)
-        self._lock = asyncio.Lock()  # all sums of this gate use the same memory
-        self._owners: set[int] = set()  # of the last one
-        self._sums: dict[int, HostSum] = {}  # of this gate, by their numbers
-        self._stream: HostSum | None = None  # in which the script takes part now
-        self._delivery: Future[object] | None = None  # the last one
-        self._kept: dict[Position, tuple[Tensor, int]] = {}  # each with the factor that makes it the sum
+        self._lock = asyncio.Lock()  # a node leader's all-reduces use the same buffer
+        self._owners: set[int] = set()  # the contributors to the last all-reduce
+        self._sums: dict[int, HostSum] = {}  # the all-reduces that this peer leads, by serial number
+        self._stream: HostSum | None = None  # the all-reduce to which the script is streaming
+        self._delivery: Future[object] | None = None  # the last write that was submitted to the thread
+        self._kept: dict[Position, tuple[Tensor, int]] = {}  # buffered results; the sum is tensor * factor
         self._total = torch.zeros(0)
 
     @property
     def _vector(self) -> Tensor:
         return self.memory[: len(self.memory) // 4 * 4].view(self.dtype)
 
-    # the part of each script
+    # on every peer
 
     def join(self, close: Close, route: Route) -> HostSum | None:
         """Begin an all-reduce. Return the argument for `add_up`, or None if the daemon has nothing to do or can't take part."""
@@ -81,7 +96,7 @@ class CallSums:
         return host
 
     async def add_up(self, host: HostSum, position: Position, close: Close, route: Route) -> None:
-        """Wait for the end of an all-reduce. If it fails, there is no sum for this position."""
+        """Run an all-reduce to its end, and buffer the result unless it was streamed. After a failure, there is no result."""
         role, size = role_of(self._slot, route, close), close.size[0]
         try:
             if route.gates[self._slot] == self._slot:
@@ -97,6 +112,7 @@ class CallSums:
             self._kept[position] = result
 
     def _join_stream(self, host: HostSum, size: int, *, has_vector: bool) -> None:
+        """Subscribe the script to the end of a streamed all-reduce and, with `has_vector`, to each range of the result."""
         self._stream, vector = host, self._vector
 
         def deliver(total: Tensor, part: slice, factor: int) -> None:
@@ -120,33 +136,34 @@ class CallSums:
         host.result.add_done_callback(end)
 
     def _in_order(self, num_elements: int, work: Callable[[], object]) -> None:
-        """Write to the script after the last delivery: at once, or in the thread if that takes long."""
+        """Run a write to the script after all earlier ones: inline if it is small and none is pending, otherwise on the thread."""
         if num_elements <= INLINE and (self._delivery is None or self._delivery.done()):
             work()
         else:
             self._delivery = self._writer.submit(work)
 
     def fill(self, progress: Progress) -> None:
-        """Handle a message of the script about its stream."""
+        """Handle the script's report that more of its vector is ready, or that it aborted the all-reduce."""
         if self._stream is not None and progress.stop == FAILED:
             self._stream.fail()
         elif self._stream is not None:
             self._stream.fill(self._slot, self._vector, progress.stop)
 
     def leave_stream(self) -> None:
-        """Handle that the script has gone on, or has ended."""
+        """Abort the current streamed all-reduce, because the script moved on or exited."""
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.fail()
 
     def refuse(self, close: Close, route: Route) -> None:
-        """Let the exchanges of the others with this script fail at once."""
+        """Decline an all-reduce, so that peers that depend on this one fail immediately instead of timing out."""
         self._transport.advance(ExchangeKey(close.step + 2, 0))
         is_needed = self._slot in close.owners or route.gates[self._slot] == self._slot
         if is_needed and (host := self._host_sum(close, route)) is not None:
             host.fail()
 
     def _host_sum(self, close: Close, route: Route) -> HostSum | None:
+        """Return this host's local reduction for an all-reduce, creating it if needed. Return None if the node leader left."""
         if (gate := self._neighbors().get(route.gates[self._slot])) is None:
             return None
         if close.step not in gate._sums:
@@ -157,13 +174,14 @@ class CallSums:
                 del gate._sums[next(iter(gate._sums))]
         return gate._sums[close.step]
 
-    # the part of the gate
+    # on the node leader
 
     async def _lead(self, host: HostSum, close: Close, route: Route) -> None:
+        """Reduce the vectors of this host, all-reduce them with any other hosts, and publish the result to the local peers."""
         size, between = close.size[0], between_gates(route, close)
         host.begin(time_limit(4 * size) + 10 * close.grace)
         if self._lock.locked():
-            # An earlier sum may have failed elsewhere, or wait for a machine that the others have given up. Its time limit can be long.
+            # An earlier all-reduce may have failed elsewhere, or be waiting for a dropped peer. Don't wait for its long timeout.
             seconds = OVERTAKEN_SECONDS + close.grace if self._owners <= {*close.owners} else 0.0
             asyncio.get_running_loop().call_later(seconds, self._transport.advance, ExchangeKey(close.step + 1, 0))
         async with self._lock:
@@ -183,6 +201,7 @@ class CallSums:
                 host.fail()
 
     async def _add_between_hosts(self, host: HostSum, between: Close) -> None:
+        """Stream this host's sum into the all-reduce between hosts. Raises SumFailed."""
         total = self._memory_for(between.size[0]) if len(host.senders) > 1 else None
         factor = len(between.owners)
 
@@ -195,8 +214,8 @@ class CallSums:
         host.end((mean, factor))
 
     async def _free_memory(self) -> None:
-        """Make sure that no script needs the memory of the last sum. It is used again, because new memory is slow at first."""
-        await asyncio.sleep(0)  # the scripts that wait for the last sum keep it now
+        """Prepare the result buffer for reuse, which is faster than new memory. Replace it if a script still needs its contents."""
+        await asyncio.sleep(0)  # lets the tasks that wait for the last result buffer it first
         neighbors = list(self._neighbors().values())
         for delivery in [each._delivery for each in neighbors]:
             if delivery is not None and not delivery.done():
@@ -211,13 +230,14 @@ class CallSums:
             self._total = torch.empty(size)
         return self._total[:size]
 
-    # sums that are kept
+    # buffered results
 
     def has(self, position: Position) -> bool:
+        """Return whether a result for this position is buffered and fits into the script's vector."""
         return position in self._kept and len(self._kept[position][0]) <= len(self._vector)
 
     def deliver(self, position: Position, reply: Callable[[], object], *, is_short: bool) -> None:
-        """Write a sum into the vector of the script, which waits for it. Then reply. is_short: whether the reply can't block."""
+        """Write a buffered result to the waiting script's vector, and then call `reply`. With `is_short`, the reply can't block."""
         total, factor = self._kept[position]
         self._in_order(len(total), partial(_write, total, factor, self._vector[: len(total)]))
         if is_short:

@@ -1,11 +1,16 @@
-"""The protocol of shared calls: synchronous data parallelism over a replicated log, with uneven shards and backup workers.
+"""The protocol of the default engine: fault-tolerant synchronous data parallelism with uneven shards, over a replicated log.
 
-Every machine runs the whole script. Each call of the model, and each all-reduce of gradients, has a position in the script and an entry in
-the log (log.py). A leader collects the shards of the next entry, and has the shards of a straggler computed again (exchange.py). It also
-plans which calls are worth sharing (planning.py). A machine that is behind reads the entries from the log (member.py).
+Every peer runs the entire script. A forward pass ("call" in identifiers) is either sharded, so that each peer computes some of the samples,
+or replicated, so that each peer computes all of them. Each forward pass and each all-reduce has a position in the script and an entry in
+the log (log.py).
 
-Any machine can compute any entry by itself. So no step needs a quorum: a lost leader, a partition or a missing entry only costs time.
-Fingerprints find the machines whose weights or data have become different (fingerprints.py).
+A leader collects the shards of the next entry, and reassigns those of stragglers (exchange.py). It also plans which forward passes are
+worth sharding (planning.py). A peer that is behind fast-forwards: its script reads results from the log instead of computing them
+(member.py), and then loads the weights of another peer (copying.py).
 
-This package uses no clock, socket or thread. It gets messages and the time as arguments, and returns messages.
+Any peer can compute any entry by itself, so no step needs a quorum. A lost leader, a network partition or a missing entry only costs time.
+Fingerprints detect peers whose weights or data diverged (fingerprints.py).
+
+This package uses no clock, socket or thread. A driver (daemon/shared_calls) passes in messages and the time, and sends the resulting
+messages. A `slot` is a peer id, and a `kind` is the id of a call signature: a module with similar inputs.
 """

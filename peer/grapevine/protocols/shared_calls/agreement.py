@@ -1,8 +1,9 @@
-"""The leader's rules by which a call is divided on all machines or on none. With dropout or BatchNorm, the two ways have other results.
+"""Ensures that a forward pass is sharded on all peers or on none. With dropout or BatchNorm, the two modes give different results.
 
-A plan reaches the scripts at different positions. So the first divided call of a kind waits for all machines that are in step, also for
-those without rows. From then on they have the plan, and compute no such call whole unless the leader agrees. Machines that are far behind
-find the call in the log."""
+A new plan reaches each script at a different position. The first sharded pass of a call signature therefore waits for all peers that are up
+to date, even those without a shard. From then on they all have the plan, and replicate such a pass only if the leader agrees. Peers that
+are far behind read the result from the log.
+"""
 
 from __future__ import annotations
 
@@ -12,23 +13,26 @@ from typing import Final
 
 from grapevine.protocols.shared_calls.messages import START, Plan, Shards, Status, Whole
 
-#: So many decisions for a whole call are kept for machines that arrive later.
+#: This many decisions to replicate are kept for peers that arrive later.
 NUM_KEPT: Final = 64
 
 
 class Agreement:
-    """The methods get what the machines have sent for one position, and the statuses of all live machines."""
+    """Decides on the leader whether a forward pass that some peers sharded must be replicated instead.
+
+    In all methods, `received` has each peer's report for one position, and `statuses` covers all live peers.
+    """
 
     def __init__(self) -> None:
-        self._kinds: set[int] = set()  # that all machines share
+        self._kinds: set[int] = set()  # the call signatures that all peers are known to shard
         self._whole: deque[Whole] = deque(maxlen=NUM_KEPT)
 
     def keep(self, kinds: Collection[int]) -> None:
-        """Handle a plan that shares only these kinds."""
+        """Forget the agreements for all call signatures except these, which the new plan still shards."""
         self._kinds.intersection_update(kinds)
 
     def veto(self, received: Mapping[int, Shards], statuses: Mapping[int, Status]) -> Whole | None:
-        """Return the decision for a whole call if a machine can't divide it, or has passed it."""
+        """Return a decision to replicate if a peer can't shard the forward pass or is already past it."""
         if (call := _call(received)) is None:
             return None
         if (earlier := next((each for each in self._whole if each.position == call.position), None)) is not None:
@@ -39,13 +43,13 @@ class Agreement:
         return None
 
     def awaited(self, received: Mapping[int, Shards], statuses: Mapping[int, Status]) -> set[int]:
-        """Return the machines that may not have the plan for this call yet."""
+        """Return the peers to wait for, because they may not have the plan for this forward pass yet."""
         if (call := _call(received)) is None or call.kind in self._kinds:
             return set()
         return {slot for slot, each in _absent(received, statuses).items() if each.is_near and each.position > START}
 
     def conclude(self, received: Mapping[int, Shards], statuses: Mapping[int, Status], plan: Plan) -> Whole | None:
-        """End the wait. Return the decision for a whole call if an absent machine may follow a newer plan, which does not share it."""
+        """Stop waiting. Return a decision to replicate if an absent peer may follow a newer plan that does not shard this pass."""
         if (call := _call(received)) is None:
             return None
         if call.kind in plan.teams:
@@ -59,12 +63,13 @@ class Agreement:
 
 
 def _call(received: Mapping[int, Shards]) -> Shards | None:
-    """Return one of the messages if they belong to a call, and not to a sum or the start."""
+    """Return one of the reports if they are for a forward pass; None for an all-reduce or the start barrier."""
     first = next(iter(received.values()))
     return None if first.size or first.position == START else first
 
 
 def _absent(received: Mapping[int, Shards], statuses: Mapping[int, Status]) -> dict[int, Status]:
+    """Return the running peers with current weights that sent no report."""
     return {
         slot: each for slot, each in statuses.items() if slot not in received and each.is_exact and not each.has_ended
     }

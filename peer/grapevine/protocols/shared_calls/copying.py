@@ -1,4 +1,8 @@
-"""The copy of the state at the end of a fast-forward: when a machine fetches it, from whom, and how long that one must stay."""
+"""Schedules the state transfer that ends a fast-forward.
+
+A peer that skipped steps has stale weights, so it downloads the training state from another peer, the donor. This module decides when to do
+that, which donor to use, and how long a donor whose script ended must stay.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +12,29 @@ from typing import Final
 
 from grapevine.protocols.shared_calls.messages import Ask, Offer, Position, Status
 
-#: The pause before another copy doubles from the first time to the second one. It is at least so many times as long as the last copy.
+#: The backoff between two transfers doubles from the minimum to the maximum.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 300.0
 COPY_COST: Final = 10.0
-#: The others wait for a machine that copies a state of this size, because it could not keep their sums meanwhile.
+#: The cluster waits for a peer that downloads a larger state, because that peer could not buffer the all-reduce results meanwhile.
 HOLD_BYTES: Final = 1 << 26
-#: After the copy, they wait so many seconds more.
+#: After the transfer, the cluster waits at most this many seconds for the peer to catch up.
 HOLD_SECONDS: Final = 10.0
-#: Another machine is asked if the script of the first one has not moved for so many seconds, and the other one is ahead of it.
+#: The donor is replaced if its script makes no progress for this many seconds while another donor is ahead of it.
 STUCK_SECONDS: Final = 1.0
 
 
 class Copying:
-    """donor: the machine whose state is on its way. offer: its answer. file: the state that has arrived, until the script has its name.
-    has_state: whether the script has a state that it has not loaded yet. state_at: its position.
-    holds_until: how long the others must wait for this machine. stored: the position and the file of a checkpoint's state, until the script
-    has got there."""
+    """Tracks this peer's download of the training state, from the request until the script loads it.
+
+    Attributes:
+        donor: The peer that the state was requested from; None if no transfer is in progress.
+        offer: The donor's reply.
+        file: The path of the downloaded state, until it is passed to the script.
+        has_state: Whether a state is available that the script has not loaded yet.
+        state_at: The position of that state.
+        holds_until: The time until which the other peers must wait for this one.
+        stored: The position and the path of a checkpoint's state, until the script reaches that position.
+    """
 
     def __init__(self) -> None:
         self.donor: int | None = None
@@ -35,7 +46,7 @@ class Copying:
         self.stored: tuple[Position, str] | None = None
         self._began_at = self._next_at = -math.inf
         self._pause = 0.0
-        self._was_in_vain = False  # the script has computed no shard since the last copy
+        self._was_in_vain = False  # the script computed no shard since the last transfer
         self._refusing: set[int] = set()
         self._seen: tuple[Position, float] = (), 0.0  # where the script of the donor is, and since when
 
@@ -45,7 +56,7 @@ class Copying:
         return self.donor is not None or self.has_state
 
     def see(self, ask: Ask) -> None:
-        """Handle a request of the script. It gets the state of a checkpoint when it begins to fast-forward."""
+        """Track the script's progress, and provide the checkpoint's state once the script starts to fast-forward."""
         if self.stored is not None:
             position, file = self.stored
             if file and not ask.is_exact and not self.is_busy:
@@ -55,16 +66,20 @@ class Copying:
         self.has_state &= not ask.is_exact and ask.position <= self.state_at
 
     def helpers(self, others: Mapping[int, Status]) -> list[Status]:
-        """Return the machines that can send a state now, or after their own fast-forward to a checkpoint."""
+        """Return the peers that can send a state now, or after their own fast-forward to a checkpoint."""
         donors = self.donors(others)
         return [each for slot, each in others.items() if slot in donors or (each.is_resuming and not each.has_ended)]
 
     def donors(self, others: Mapping[int, Status]) -> dict[int, Status]:
-        """Return the machines that can send a state."""
+        """Return the peers that can send a state."""
         return {slot: status for slot, status in others.items() if status.is_exact and slot not in self._refusing}
 
     def begin(self, others: Mapping[int, Status], is_at_head: bool, now: float) -> int | None:
-        """Return the machine to ask for its state now, if any. Machines that have ended are asked at once, because they wait for that."""
+        """Start a transfer if one is due, and return its donor.
+
+        A running donor is used only after the backoff, and once the script has reached the end of the log (`is_at_head`). If all donors
+        have ended, the transfer starts immediately, because they are waiting to exit.
+        """
         donors = self.donors(others)
         running = {slot: status for slot, status in donors.items() if not status.has_ended}
         if self.is_busy or self.stored or not donors or (running and not (is_at_head and now >= self._next_at)):
@@ -75,7 +90,10 @@ class Copying:
         return self.donor
 
     def accept(self, machine: int, offer: Offer, now: float, *, is_small: bool = False) -> bool:
-        """Handle an offer. Return whether the state must be fetched. is_small: this machine can't catch up by computing whole calls."""
+        """Handle a donor's offer, and return whether to download the state.
+
+        With `is_low_on_memory`, this peer can't catch up by computing full batches, so the cluster must wait for it.
+        """
         if machine != self.donor or self.offer is not None:
             return False
         if not offer.num_bytes:
@@ -88,7 +106,7 @@ class Copying:
         return True
 
     def end(self, file: str, now: float) -> None:
-        """Handle the end of a copy. file: the state; empty if it has not arrived."""
+        """Finish a transfer and start the backoff. `file` is the path of the state, or empty if the download failed."""
         self.file, self.has_state, self._was_in_vain = file, bool(file), bool(file)
         if self.donor is not None and self.offer is not None and self.offer.is_final:
             self._refusing.add(self.donor)  # it has no other state
@@ -99,7 +117,7 @@ class Copying:
         self._next_at = now + max(self._pause, COPY_COST * (now - self._began_at) if file else 0.0)
 
     def watch(self, others: Mapping[int, Status], now: float) -> None:
-        """Give up a request if the donor is silent, has fallen behind, or is stuck. A transfer that has begun ends by itself."""
+        """Cancel an unanswered request if the donor is unresponsive, behind or stuck. A running download is left alone."""
         if self.donor is None or self.offer is not None:
             return
         donors = self.donors(others)
@@ -110,11 +128,11 @@ class Copying:
             self.donor = None
 
     def forget(self, machine: int) -> None:
-        """Handle the end of the link to a machine. Another one can get its number."""
+        """Forget a disconnected peer, because its id can be reused."""
         self._refusing.discard(machine)
 
     def released(self, own: Status, others: Mapping[int, Status]) -> tuple[int, ...]:
-        """Return the machines that have ended, and whose log and state this one does not need."""
+        """Return the finished peers that may exit, because this peer needs neither their log nor their state."""
         donors = self.donors(others)
         can_do_without = own.has_ended or any(not each.has_ended for each in donors.values())
         needs_state = not (own.is_exact or self.has_state)
@@ -126,12 +144,12 @@ class Copying:
         )
 
     def take(self) -> tuple[Offer | None, str]:
-        """Return the state for the script, once."""
+        """Return the offer and the path of the downloaded state, once. Otherwise return (None, "")."""
         if not self.file:
             return None, ""
         taken, self.offer, self.file = (self.offer, self.file), None, ""
         return taken
 
     def take_part(self) -> None:
-        """Handle that the script computes shards again."""
+        """Reset the backoff and stop holding up the cluster, because the script computes shards again."""
         self.holds_until, self._was_in_vain, self._pause = -math.inf, False, 0.0

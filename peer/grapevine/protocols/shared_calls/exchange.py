@@ -1,4 +1,4 @@
-"""The leader's side of one entry: it collects the shards, and finds a backup worker for each that is late, lost or wrong."""
+"""Collects the shards of one log entry on the leader, and reassigns those that are late, lost or wrong to backup workers."""
 
 from __future__ import annotations
 
@@ -10,37 +10,47 @@ import numpy as np
 from grapevine.protocols.shared_calls.fingerprints import distance
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Compute, Division, Entry, Shards, Status, join, split
 
-#: The first shard may take so many times as long as usual, and so many seconds more.
+#: The timeout for the first shard is IDLE_FACTOR times the usual duration, plus IDLE_SECONDS.
 IDLE_FACTOR: Final = 3.0
 IDLE_SECONDS: Final = 1.0
-#: To compute a shard again takes about as long as the shard. So a machine may be late by a little more, and at least by so many seconds.
+#: After the first shard arrives, a straggler gets GRACE times a shard's duration, since recomputing its shard would take about as long. It
+#: always gets at least MIN_GRACE_SECONDS.
 GRACE: Final = 1.5
 MIN_GRACE_SECONDS: Final = 0.15
 
 
 class Exchange:
-    """The shards of one entry. usual: how long the longest shard of such an entry has taken lately.
+    """Collects the shards of one forward pass or all-reduce, and merges them into a log entry.
 
-    received: the last `Shards` of each machine. late: machines that have missed their deadline. faulty: machines whose shard was not
-    finite, although another machine has got a finite one."""
+    Args:
+        usual: The recent duration of the slowest shard of similar entries, in seconds.
+        now: The current time.
+
+    Attributes:
+        received: The latest report of each peer.
+        late: The peers that missed their deadline.
+        faulty: The peers whose shard had NaN or infinite values, although it was finite when another peer recomputed it.
+        opened_at: When the first report arrived.
+        was_delayed: Whether a deadline was missed or a shard was reassigned.
+    """
 
     def __init__(self, usual: float, now: float) -> None:
         self.received: dict[int, Shards] = {}
         self.late: set[int] = set()
         self.faulty: set[int] = set()
         self.opened_at = now
-        self.was_delayed = False  # by a missed deadline, or by rows that were assigned again
+        self.was_delayed = False
         self._usual = usual
         self._first_at: float | None = None  # when the first computed shard arrived
-        self._reference: Shards | None = None  # what the majority computes
-        self._assigned: dict[int, int] = {}  # the machine that must compute each shard
-        self._due_at: dict[int, float] = {}  # for machines that have got a `Compute`
-        self._doubted: int | None = None
+        self._reference: Shards | None = None  # a report that represents the majority
+        self._assigned: dict[int, int] = {}  # the peer that must compute each shard
+        self._due_at: dict[int, float] = {}  # the deadlines of pending `Compute` requests
+        self._doubted: int | None = None  # the only peer with a non-finite shard
         self._extras: dict[int, float] = {}
 
     @property
     def seconds(self) -> float:
-        """How long the longest shard has taken."""
+        """The compute time of the slowest shard."""
         return max((each.seconds for each in self.received.values()), default=0.0)
 
     @property
@@ -49,7 +59,7 @@ class Exchange:
 
     @property
     def has_dissent(self) -> bool:
-        """Whether a machine may have drifted from the majority. The inputs of an evaluation do not count."""
+        """Whether a peer's weights or training inputs differ from the majority's. Evaluation inputs are ignored."""
         reference = self._reference
         assert reference is not None
         is_training = reference.size or reference.position[1:2] == (0,)
@@ -58,13 +68,18 @@ class Exchange:
         return "weights" in causes or bool(is_training and "inputs" in causes)
 
     def add(self, machine: int, shards: Shards, now: float) -> None:
+        """Record a peer's report."""
         self.received[machine] = shards
         self._due_at.pop(machine, None)
         if shards.shards and self._first_at is None:
             self._first_at = now
 
     def deadline(self, machine: int, extra: float) -> float:
-        """Return when a machine is late. extra: further seconds that it may take. They don't shrink while it catches up."""
+        """Return the time at which a peer counts as late.
+
+        `extra` extends the deadline, in seconds. The largest value so far applies, so the extension does not shrink while the peer catches
+        up.
+        """
         extra = self._extras[machine] = max(extra, self._extras.get(machine, 0.0))
         if machine in self._due_at:
             return self._due_at[machine]
@@ -73,19 +88,22 @@ class Exchange:
         return self._first_at + max(GRACE * self.seconds, MIN_GRACE_SECONDS) + extra
 
     def awaited(self) -> set[int]:
-        """Return the machines whose shards are missing."""
+        """Return the peers whose shards are missing."""
         if self._reference is not None:
             return set(self._due_at)
         return {owner for each in self.received.values() for owner in each.division} - self.received.keys()
 
     def give_up(self, machine: int) -> None:
-        """Wait no longer for a machine."""
+        """Mark a peer as late, and stop waiting for it."""
         self.late.add(machine)
         if self._due_at.pop(machine, None) is not None:
             del self.received[machine]
 
     def assign(self, statuses: Mapping[int, Status], now: float) -> Iterator[tuple[int, Compute]]:
-        """Yield the requests for all shards that nobody has computed or computes. Call this when nobody is awaited."""
+        """Assign the missing shards to peers that agree with the majority, and yield (peer, request) pairs.
+
+        Call this only when `awaited` is empty.
+        """
         reference = self._reference = self._reference or self._majority(statuses)
         able = [machine for machine, each in self.received.items() if _agree(each, reference)]
         self._doubt(able)
@@ -102,7 +120,7 @@ class Exchange:
             if self.received[machine].division == division
             for shard in self.received[machine].shards
         }
-        if reference.size:  # a vector can't be taken apart
+        if reference.size:  # a peer sends the sum of its shards, which can only be used entirely
             self._drop_overlapping()
         for shard in sorted(division.keys() - self._assigned.keys(), key=division.__getitem__, reverse=True):
             self._assigned[shard] = min(able, key=lambda machine: self._rank(machine, shard, division))
@@ -119,20 +137,26 @@ class Exchange:
         return tuple(shard for shard, assigned in self._assigned.items() if assigned == machine)
 
     def _drop_overlapping(self) -> None:
+        """Unassign the shards of each peer whose vector also includes a shard that is assigned to another peer."""
         for machine in set(self._assigned.values()):
             if set(shards := self._shards_of(machine)) != set(self.received[machine].shards):
                 for shard in shards:
                     del self._assigned[shard]
 
     def _rank(self, machine: int, shard: int, division: Division) -> tuple[bool, bool, float]:
-        """Order the machines for a shard: its owner first, then the one that would finish first. Rows stand for speeds."""
+        """Return the sort key for choosing a shard's worker: punctual peers first, then its owner, then the earliest finisher.
+
+        The size of a peer's own shard serves as an estimate of its speed.
+        """
         rows = sum(division[each] for each in self._shards_of(machine) if each not in self.received[machine].shards)
         return machine in self.late, machine != shard, (rows + division[shard]) / max(division.get(machine, 0), 0.1)
 
     def _majority(self, statuses: Mapping[int, Status]) -> Shards:
-        """Return what most machines compute. Finite weights always win. In a tie, the older ones win, then the central ones.
+        """Return a report that most peers agree with.
 
-        Further processes of a host only break a tie, because they may have read a file that they have written during a fast-forward."""
+        Finite weights always win. Ties go to the weights that were loaded longest ago, and then to those closest to all others. A host's
+        secondary peers only break ties, because they may have read a file that they wrote during a fast-forward.
+        """
 
         def rank(machine: int) -> tuple[object, ...]:
             own, status = self.received[machine], statuses.get(machine, Status())
@@ -156,13 +180,19 @@ class Exchange:
         return self.received[min(self.received, key=rank)]
 
     def _doubt(self, able: list[int]) -> None:
-        """Let another machine repeat a shard that is not finite, if it is the only one. An overflow repeats, a faulty device does not."""
+        """Mark a peer's shard for recomputation if it is the only non-finite one.
+
+        A numerical overflow recurs on another peer, whereas the error of a faulty device does not.
+        """
         broken = [machine for machine in able if not self.received[machine].is_finite]
         if self._doubted is None and len(broken) == 1:
             self._doubted = broken[0]
 
     def entry(self, gap: float) -> Entry:
-        """Return the entry. Call this when `assign` has yielded nothing. The sum of large vectors is left out."""
+        """Merge the shards into a log entry, and update `faulty`. Call this once `assign` yields nothing.
+
+        `gap` is the time since the previous entry. Large vectors are all-reduced separately, so their entry has no data.
+        """
         reference = self._reference
         assert reference is not None
         sources = {shard: self._assigned[shard] for shard in reference.division}
@@ -182,12 +212,13 @@ class Exchange:
 
 
 def _agree(one: Shards, other: Shards) -> bool:
+    """Return whether two reports describe the same operation, with matching fingerprints."""
     vectors = ((each.name, each.size, each.is_streamed, each.num_exact, each.is_half) for each in (one, other))
     return len({*vectors}) == 1 and not one.fingerprint.difference(other.fingerprint)
 
 
 def is_valid(shards: Shards) -> bool:
-    """Return whether the fields of a message fit each other."""
+    """Return whether the fields of a report are consistent."""
     if not (set(shards.shards) <= shards.division.keys() and all(rows > 0 for rows in shards.division.values())):
         return False
     if not 0 <= shards.num_exact <= shards.size or (shards.is_streamed and 4 * shards.size <= SMALL_BYTES):

@@ -1,4 +1,4 @@
-"""Values that must be equal on all machines, such as the order of a folder. The first value that reaches the leader counts."""
+"""Values that all peers must agree on, such as the order of a directory listing. The first value to reach the leader wins."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Final
 
 from grapevine.protocols.shared_calls.messages import Fact
 
-#: The memory for facts, and what each needs besides its data.
+#: The memory limit for all values, and the overhead of each value.
 MAX_BYTES: Final = 1 << 24
 FACT_BYTES: Final = 100
-#: Facts with this key or a larger one are short-lived, because the log gets their values too. Only the newest ones are kept.
+#: Keys from TRANSIENT upwards are short-lived, because their values are also logged. Only the newest NUM_TRANSIENT are kept.
 TRANSIENT: Final = 1 << 48
 NUM_TRANSIENT: Final = 256
 #: The key of the total time between the run's checkpoints and their resumptions.
@@ -27,20 +27,20 @@ def pack_seconds(seconds: float) -> bytes:
 
 
 def unpack_seconds(data: bytes, default: float) -> float:
-    """Return the time in a fact, or `default` if it is invalid."""
+    """Decode a duration, or return `default` if it is invalid."""
     seconds: float = _SECONDS.unpack(data)[0] if len(data) == _SECONDS.size else default
     return seconds if abs(seconds) < MAX_SECONDS else default
 
 
 def add_downtime(facts: Sequence[Fact], seconds: float) -> list[Fact]:
-    """Return the facts of a checkpoint that is resumed this many seconds after it was written."""
+    """Return a checkpoint's shared values, with `seconds` added to the run's total downtime."""
     earlier = next((unpack_seconds(fact.data, 0.0) for fact in facts if fact.key == DOWNTIME), 0.0)
     total = Fact(DOWNTIME, True, pack_seconds(earlier + max(seconds, 0.0)))
     return [total, *(fact for fact in facts if fact.key != DOWNTIME)]
 
 
 class Facts:
-    """The facts that are decided. Those that do not fit into the memory are not kept."""
+    """Stores the agreed values by key. Values beyond the memory limit are not stored."""
 
     def __init__(self) -> None:
         self._values: dict[int, bytes] = {}
@@ -54,7 +54,7 @@ class Facts:
         return key in self._values or key in self._transient
 
     def decide(self, fact: Fact) -> Fact:
-        """Return the first value for the key of a fact."""
+        """Return the agreed value for a proposal's key. If there is none yet, the proposal becomes that value."""
         if fact.key >= TRANSIENT:
             data = self._transient.setdefault(fact.key, fact.data[:FACT_BYTES])
             if len(self._transient) > NUM_TRANSIENT:

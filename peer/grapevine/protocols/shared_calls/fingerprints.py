@@ -1,4 +1,4 @@
-"""Fingerprints: a few numbers that are equal, up to rounding, on all machines that run the same training."""
+"""Fingerprints: a few numbers that are equal, up to rounding, on all peers that run the same training."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ Difference: TypeAlias = Literal["", "settings", "weights", "inputs"]
 
 
 class Fingerprint(NamedTuple):
-    """A few numbers that show whether two machines make the same call.
+    """A cheap summary that shows whether two peers run the same forward pass.
 
-    settings: the optimizer's settings in its last step.
-    weights: samples of the parameters.
-    inputs: sums for each input of a call, or for each gradient of its results.
-    tolerance: how much `inputs` may differ; it depends on their precision.
+    Attributes:
+        settings: The optimizer's hyperparameters in its last step.
+        weights: A sample of the parameter values.
+        inputs: Checksums of each input of the forward pass, or of each gradient of its outputs.
+        tolerance: The allowed relative difference of `inputs`, which depends on their precision.
     """
 
     settings: tuple[float, ...] = ()
@@ -30,7 +31,10 @@ class Fingerprint(NamedTuple):
         return all(map(math.isfinite, self.weights))
 
     def difference(self, other: Fingerprint) -> Difference:
-        """Return the first cause in which the two differ. Other settings lead to other weights, and these to other gradients."""
+        """Return the first field that differs, or "".
+
+        Fields are compared in causal order: different settings lead to different weights, and those to different gradients.
+        """
         if distance(self.settings, other.settings) > 1e-9:
             return "settings"
         if distance(self.weights, other.weights) > TOLERANCE:
@@ -38,6 +42,7 @@ class Fingerprint(NamedTuple):
         return "inputs" if self.distance_of_inputs(other) > max(self.tolerance, other.tolerance, 0.0) else ""
 
     def distance_of_inputs(self, other: Fingerprint) -> float:
+        """Return the largest relative difference between corresponding inputs."""
         if len(self.inputs) != len(other.inputs):
             return math.inf
         return max(map(distance, self.inputs, other.inputs), default=0.0)

@@ -1,6 +1,8 @@
-"""The leader: the live machine with the lowest number. It decides the entries of shared calls, and publishes the plan.
+"""The leader commits the log entries of sharded passes and all-reduces, and publishes the sharding plan.
 
-It needs nothing from the leader before it: machines send their open shards again, and their statuses contain all measurements."""
+The live peer with the lowest id leads. Failover needs no handover: peers resend their pending shards, and their statuses contain all
+measurements.
+"""
 
 from __future__ import annotations
 
@@ -32,35 +34,46 @@ from grapevine.protocols.shared_calls.planning import History, Network, make_pla
 from grapevine.protocols.shared_calls.probing import Probing
 from grapevine.protocols.shared_calls.routes import group_obstacle, make_route
 
-#: How long the first training call waits until enough machines have reached it.
+#: How long the first training pass waits for the minimum number of peers.
 START_SECONDS: Final = 120.0
-#: How long the shards of a new kind of call may take. A machine that joins a team may need so many seconds more than it is behind.
+#: The assumed duration of a shard whose call signature has not been timed yet.
 FIRST_SECONDS: Final = 10.0
 JOIN_SECONDS: Final = 2.0
-#: A machine that was late gets no rows for the first time. The pause doubles up to the limit, unless it is then on time for as long.
+#: A straggler gets no shards during a backoff. The backoff doubles up to the maximum, and is reset once the peer is punctual for that long.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
 ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
-#: The first calls are tried and measured. So no process rests before so many training calls, or before a few that take so many seconds.
+#: The first passes are checked and timed, so no peer goes idle before FIRST_CALLS training passes. After FEW_SECONDS, FEW_CALLS are enough.
 FIRST_CALLS, FEW_CALLS, FEW_SECONDS = 8, 4, 2.0
-#: An unchanged plan is repeated after so many seconds, because machines may have followed another leader meanwhile.
+#: An unchanged plan is repeated after this many seconds, because peers may have followed another leader meanwhile.
 PLAN_SECONDS: Final = 0.5
-#: At most so many entries are open at a time.
+#: The maximum number of entries whose shards are collected at the same time.
 MAX_OPEN: Final = 64
-#: The number of an all-reduce ends with that of its leader, in this base. So the decisions of two leaders never mix their vectors.
+#: The serial number of an all-reduce, modulo this value, is its leader's id. The all-reduces of two leaders therefore never mix.
 NUM_LEADERS: Final = 256
-#: A larger number of another machine counts as this one, so that the next numbers are still valid.
+#: Serial numbers from other peers are clamped to this value, so that the following ones are still valid.
 MAX_SERIAL: Final = 1 << 52
 
 
 class Options(NamedTuple):
-    """min_machines: how many must have reached the first training call. may_round: whether gradients may travel with 8 bits."""
+    """The user's options that affect the leader.
+
+    Attributes:
+        min_machines: How many peers must reach the first training pass before training starts.
+        may_round: Whether gradients may be quantized to int8.
+    """
 
     min_machines: int = 1
     may_round: bool = True
 
 
 class _Standing:
-    """How punctual a machine is. paused_until: it gets no rows before. on_time: the last entry for which it came in time."""
+    """Tracks the missed deadlines of one peer.
+
+    Attributes:
+        paused_until: The peer gets no shards before this time.
+        pause: The current backoff, in seconds.
+        on_time: The last entry for which the peer reported in time; empty after a missed deadline.
+    """
 
     def __init__(self) -> None:
         self.paused_until = -math.inf
@@ -68,13 +81,22 @@ class _Standing:
         self.on_time: Position = ()
 
     def miss(self, now: float) -> None:
+        """Record a missed deadline, and start the backoff."""
         is_repeated = now < self.paused_until + MAX_PAUSE_SECONDS
         self.pause = min(2 * self.pause, MAX_PAUSE_SECONDS) if is_repeated else MIN_PAUSE_SECONDS
         self.paused_until, self.on_time = now + self.pause, ()
 
 
 class Leader:
-    """send: sends a message to a machine, which can be this one. All methods get the statuses of the live machines, this one included."""
+    """Turns the peers' shards into log entries, and plans which forward passes to shard.
+
+    In all methods, `statuses` covers the live peers, including this one.
+
+    Args:
+        slot: This peer's id.
+        options: The user's options.
+        send: Sends a message to a peer, which can be this one.
+    """
 
     def __init__(self, slot: int, options: Options, send: Callable[[int, Message], object]) -> None:
         self.options = options
@@ -89,12 +111,12 @@ class Leader:
         self._usual: dict[tuple[int, bool], float] = {}  # as in `Exchange`, by the kind and by whether it is a sum
         self._probing = Probing()
         self._serial = 0
-        self._owners: set[int] = set()  # of all large sums so far
+        self._owners: set[int] = set()  # the peers that contributed to a large all-reduce so far
         self._planned_at, self._began_at = -math.inf, math.inf
         self._announced: set[str] = set()
 
     def add(self, machine: int, shards: Shards, now: float) -> None:
-        """Handle the shards of a machine. Call `proceed` afterwards."""
+        """Record a peer's report. Call `proceed` afterwards."""
         self._serial = max(self._serial, min(shards.serial, MAX_SERIAL))
         if any(shards.position == position for position, _ in self._decided):
             return
@@ -106,11 +128,12 @@ class Leader:
                 exchange.add(machine, shards, now)
 
     def follow(self, plan: Plan) -> None:
-        """Take the plan of the machine that leads now."""
+        """Adopt the current leader's plan while this peer is a follower."""
         self.plan = plan
         self._agreement.keep(())
 
     def probe(self, machine: int, waited: float, now: float) -> None:
+        """Record a completed link probe, and request the next one."""
         self._probing.add(machine, waited, now)
         self._measure(now)
 
@@ -119,19 +142,20 @@ class Leader:
             self._send(*request)
 
     def forget(self, machine: int) -> None:
-        """Handle the end of the link to a machine. Another one can get its number."""
+        """Forget a disconnected peer, because its id can be reused."""
         self._standings.pop(machine, None)
         self._probing.forget(machine)
         self._owners.discard(machine)
 
     def proceed(self, statuses: Mapping[int, Status], now: float) -> float:
-        """Decide what can be decided. Return when this must be called again at the latest."""
+        """Commit all entries that are ready. Return the time by which this method must be called again."""
         return min((self._proceed(position, statuses, now) for position in sorted(self._open)), default=math.inf)
 
     def _proceed(self, position: Position, statuses: Mapping[int, Status], now: float) -> float:
+        """Advance one pending entry: wait for peers, reassign shards, or commit it. Return its next deadline."""
         exchange = self._open[position]
         able = {slot for slot, status in statuses.items() if status.position <= position and not status.has_ended}
-        # A machine without the memory for this call waits for its entry, so the entry must not wait for that machine.
+        # A peer that ran out of memory in this pass waits for the entry, so waiting for that peer would deadlock.
         waiters = {slot for slot in able if statuses[slot].lacks_memory and statuses[slot].position == position}
         able -= waiters - exchange.received.keys()
         for machine in exchange.received.keys() - able:
@@ -146,7 +170,7 @@ class Leader:
         if lacks_machines and now < exchange.opened_at + START_SECONDS:
             return exchange.opened_at + START_SECONDS
         if (_essential(statuses) & able) - exchange.received.keys():
-            # A machine holds for a limited time, and secondaries are useless without their first process.
+            # No deadline is needed: a hold expires by itself, and secondary peers are useless without their primary.
             return math.inf
         joining = self._agreement.awaited(exchange.received, statuses)
         deadlines = {
@@ -176,17 +200,20 @@ class Leader:
         return math.inf
 
     def _leave_whole(self, whole: Whole) -> float:
-        """End an exchange without an entry, because each machine logs its whole call itself."""
+        """Make the peers replicate a forward pass. No entry is committed, because each peer logs a replicated pass itself."""
         for machine in self._open.pop(whole.position).received:
             self._send(machine, whole)
         return math.inf
 
     def _is_usual(self, exchange: Exchange) -> bool:
-        """Return whether these machines have made a sum before. Only then do they know how long to wait for each other."""
+        """Return whether all contributors took part in a large all-reduce before. Only then are their timeouts calibrated."""
         return {machine for machine, each in exchange.received.items() if each.shards} <= self._owners
 
     def _decline(self, position: Position, statuses: Mapping[int, Status], now: float) -> None:
-        """Decide a streamed sum without a result. The machines then send their complete vectors, for which there are backup workers."""
+        """Cancel a streamed all-reduce by committing an empty entry.
+
+        The peers then retry with complete vectors, which allows missing shards to be reassigned.
+        """
         del self._open[position]
         self._decided.append((position, now))
         result = Result(None, None, encode(Entry(position, "")))
@@ -194,6 +221,7 @@ class Leader:
             self._send(machine, result)
 
     def _extra(self, machine: int, status: Status, is_new: bool) -> float:
+        """Return a peer's deadline extension, for its network latency and for catching up if it just joined."""
         is_new |= not self._standing(machine).on_time or (self._decided[-1][0] if self._decided else ()) <= START
         return 2 * status.delay + (JOIN_SECONDS + 2 * status.lag if is_new else 0.0)
 
@@ -201,6 +229,7 @@ class Leader:
         return self._standings.setdefault(machine, _Standing())
 
     def _decide(self, exchange: Exchange, statuses: Mapping[int, Status], now: float) -> None:
+        """Build the entry from the collected shards, penalize stragglers, and broadcast the entry."""
         entry = exchange.entry(
             now - (self._decided[-1][1] if self.plan.teams and self._decided else exchange.opened_at)
         )
@@ -209,8 +238,8 @@ class Leader:
         self._decided.append((entry.position, now))
         for machine in exchange.received:
             self._standing(machine).on_time = entry.position
-        # A machine that has computed the call whole is ahead. It waits at its next one, so it must keep its rows.
-        # So must one that lacks memory, because it could not compute the whole calls of a plan without it.
+        # Two groups of absent peers keep their shards. A peer that replicated this pass is ahead, and waits at its next one. A peer that is
+        # out of memory could not compute the replicated passes of a plan that excludes it.
         behind = {
             slot for slot, status in statuses.items() if status.position <= entry.position and not status.lacks_memory
         }
@@ -234,7 +263,8 @@ class Leader:
         is_steady = have_met and not (exchange.late or exchange.was_delayed)
         busy = max(each.busy for each in exchange.received.values()) if is_steady else None
         result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry), busy)
-        # A late machine must get this entry before a plan that no longer shares the call. The others need that plan for their next call.
+        # The order matters. A straggler must get this entry before a plan that stops sharding the pass. The other peers need that plan
+        # before they continue to their next pass.
         for machine in sorted(statuses.keys() - exchange.received.keys()):
             self._send(machine, result)
         if exchange.late or exchange.faulty:
@@ -243,7 +273,7 @@ class Leader:
             self._send(machine, result)
 
     def _close(self, entry: Entry, exchange: Exchange, statuses: Mapping[int, Status]) -> Close:
-        """Return how the machines all-reduce a large vector."""
+        """Choose the participants, the wire format and the grace period for the all-reduce of a large vector."""
         self._serial = (self._serial // NUM_LEADERS + 1) * NUM_LEADERS + self._slot % NUM_LEADERS
         weights = {machine: float(machine in entry.sources.values()) for machine in sorted(exchange.received)}
         wanting = (slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended)
@@ -266,6 +296,7 @@ class Leader:
         )
 
     def _announce(self, sentence: str, statuses: Mapping[int, Status]) -> None:
+        """Make all peers print a message, unless it was printed before."""
         if sentence not in self._announced:
             self._announced.add(sentence)
             for machine in statuses:
@@ -274,7 +305,7 @@ class Leader:
     # the plan
 
     def make_plan(self, statuses: Mapping[int, Status], now: float) -> None:
-        """Calculate the plan, and send it to all machines if it has changed or is due."""
+        """Compute the sharding plan, and broadcast it if it changed or is due to be repeated."""
         running = {slot: status for slot, status in statuses.items() if not status.has_ended}
         largest = max(
             (max(cost.gradient_bytes, cost.result_bytes) for each in running.values() for cost in each.costs.values()),
@@ -308,7 +339,7 @@ class Leader:
                 self._send(machine, plan)
 
     def _is_ready(self, machine: int, status: Status, now: float) -> bool:
-        """Return whether a machine can get rows. While others share calls, it must first arrive in time without rows."""
+        """Return whether a peer can be given shards. If others are already sharding, it must first report in time without a shard."""
         standing = self._standing(machine)
         if not status.position or status.is_resting or now < standing.paused_until:
             return False
@@ -324,7 +355,11 @@ class Leader:
 
 
 def _essential(statuses: Mapping[int, Status]) -> set[int]:
-    """Return the machines that each entry waits for: those that hold, and the only one whose output somebody sees."""
+    """Return the peers that every entry waits for.
+
+    These are the peers that requested a hold for a state transfer, and the primary peer if there is only one, since the user sees only its
+    output.
+    """
     seen = {slot for slot, status in statuses.items() if not status.is_secondary}
     return {
         slot

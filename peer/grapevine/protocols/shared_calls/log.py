@@ -1,4 +1,7 @@
-"""The log of one peer: the entries of all calls, from which a peer that is behind fast-forwards its script."""
+"""One peer's copy of the replicated log, which has the results of all forward passes and all-reduces.
+
+A peer that is behind fast-forwards: its script reads these results instead of computing them.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +14,27 @@ from typing import Final, NamedTuple, Protocol
 from grapevine.protocols.shared_calls.messages import START, Entry, Position, decode
 from grapevine.protocols.shared_calls.records import Record, key_of, position_of, record_of, take_batch
 
-#: The memory for the newest entries. Older ones move to the store.
+#: The memory budget for the newest entries. Older ones move to the store on disk.
 TAIL_BYTES: Final = 1 << 23
-#: The memory of a log while its store fails.
+#: The memory limit while the store is failing.
 MAX_BYTES: Final = 1 << 28
 #: This number of the newest entries always stays complete and in memory, because the script is about to read them.
 NUM_NEWEST: Final = 2
-#: The others wait for a machine that is behind by so many seconds, or by so many entries.
+#: A peer is "near", so that the others wait for it, if it is behind by at most this many seconds or this many entries.
 NEAR_SECONDS: Final = 2.0
 NEAR_ENTRIES: Final = 3
-#: A fast-forward pays if the forward passes that it skips have taken this fraction of the time.
+#: A fast-forward is worthwhile if the forward passes that it skips took more than this fraction of the time.
 SKIPPED: Final = 0.08
 
 
 class Backlog(NamedTuple):
-    """The entries after a position. seconds: how long they have taken. is_near: whether the others can wait for them. may_skip: whether it
-    pays to skip their calls."""
+    """How far a script is behind the end of the log.
+
+    Attributes:
+        seconds: How long the cluster took for the remaining entries. A lower bound unless `is_near`.
+        is_near: Whether the backlog is short enough for the other peers to wait.
+        may_skip: Whether a fast-forward is worthwhile.
+    """
 
     seconds: float
     is_near: bool
@@ -34,7 +42,13 @@ class Backlog(NamedTuple):
 
 
 class Store(Protocol):
-    """All records up to the key `end`. Several logs can share a store. Its methods raise OSError, and ranges include both ends."""
+    """Disk storage for the older records. Several logs can share one store.
+
+    Its methods raise OSError, and key ranges include both ends.
+
+    Attributes:
+        end: The store has all records up to this key.
+    """
 
     end: bytes
 
@@ -48,10 +62,15 @@ class Store(Protocol):
 
 
 class Log:
-    """Entries by their position. The newest ones are in memory, and the others in a store.
+    """Maps positions to entries. The newest entries are in memory, and the others in a store.
 
-    If the store fails or there is none, the memory grows to `max_bytes`. Then the log drops the large values of its oldest entries, and
-    finally whole entries. forgotten: the position of the last entry that is lost. num_bytes: the memory in use."""
+    If the store fails or there is none, memory use grows to `max_bytes`. The log then drops the large values of its oldest entries, and
+    finally the entries themselves.
+
+    Attributes:
+        forgotten: The position of the last entry that was lost.
+        num_bytes: The memory in use.
+    """
 
     def __init__(self, store: Store | None = None, *, tail_bytes: int = TAIL_BYTES, max_bytes: int = MAX_BYTES) -> None:
         self.forgotten: Position = ()
@@ -91,6 +110,7 @@ class Log:
         return records, position_of(records[-1].key) if is_full else last
 
     def _stored(self, first: bytes, last: bytes) -> Iterator[Record]:
+        """Yield a range of records from the store. If the store fails, all its records count as lost."""
         if self._store is not None and last and first <= last:
             try:
                 yield from self._store.records(first, last)
@@ -101,7 +121,7 @@ class Log:
         return (self._records[self._keys[index]] for index in range(bisect_left(self._keys, first), len(self._keys)))
 
     def backlog(self, position: Position) -> Backlog:
-        """Describe the entries after a position. It reads only as many as it needs to see that they are not near."""
+        """Measure the backlog after a position. Reading stops as soon as the backlog is too long to wait for."""
         seconds = computing = 0.0
         for count, (duration, gap) in enumerate(self._timings(key_of(max(position, START)) + b"\0"), 1):
             seconds, computing = seconds + gap, computing + duration
@@ -118,7 +138,10 @@ class Log:
     # changes
 
     def add(self, entry: Entry, encoded: bytes = b"") -> None:
-        """Add an entry, unless there is one at its position. encoded: as in `record_of`. Call `trim` afterwards."""
+        """Add an entry, unless its position is taken. Call `trim` afterwards.
+
+        Pass `encoded` if the encoded entry is at hand, to avoid encoding it again.
+        """
         self.put(record_of(entry, encoded))
 
     def put(self, record: Record) -> None:
@@ -130,14 +153,14 @@ class Log:
             self._added_bytes += num_bytes
 
     def adopt(self, frontier: Position, head: Position) -> Position:
-        """Use the entries that other logs have put into the store, at most up to `head`. Return the new frontier."""
+        """Adopt the entries up to `head` that other logs wrote to the shared store. Return how far this log is now complete."""
         if self._store is None or (end := min(self._store.end, key_of(head))) <= key_of(frontier):
             return frontier
         self._evict(end)
         return position_of(end)
 
     def trim(self, frontier: Position) -> None:
-        """Free memory. frontier: the log is complete up to here, so only these entries can move to the store."""
+        """Move old entries to the store to free memory. Only entries up to `frontier` move, because later ones can have gaps."""
         if self._added_bytes < self._tail_bytes // 16:  # the store is faster with many records at a time
             return
         # After a failure, the store catches up gradually, so that no call takes long.
@@ -153,6 +176,7 @@ class Log:
             self._shrink(self._max_bytes * 7 // 8)
 
     def _oldest(self, num_bytes: int) -> Iterator[Record]:
+        """Yield the oldest records in memory until they total `num_bytes`."""
         for index in range(len(self._keys) - NUM_NEWEST):
             if num_bytes <= 0:
                 return
@@ -160,6 +184,7 @@ class Log:
             num_bytes -= record.num_bytes
 
     def _shrink(self, target: int) -> None:
+        """Reduce memory use to `target` bytes by discarding large values first, and then entire records."""
         large = (each for each in self._oldest(self.num_bytes - self._tail_bytes) if each.full)
         for record in sorted(large, key=lambda each: each.tier):
             if self.num_bytes <= target:
@@ -171,6 +196,7 @@ class Log:
             self.forgotten = position_of(self._evicted)
 
     def _evict(self, last: bytes) -> None:
+        """Remove the records up to the key `last` from memory."""
         count = bisect_right(self._keys, last)
         self.num_bytes -= sum(self._records.pop(key).num_bytes for key in self._keys[:count])
         del self._keys[:count]

@@ -1,4 +1,8 @@
-"""One machine of a cluster that shares calls. It answers the requests of its script from its log, or with the help of the leader."""
+"""The protocol state peer of one peer. It answers its script's requests from the log, or forwards them to the leader.
+
+A host's first peer is its primary, whose output the user sees. Additional peers are secondaries. A donor is a peer that sends its training
+state to a peer with stale weights.
+"""
 
 from __future__ import annotations
 
@@ -48,18 +52,26 @@ from grapevine.protocols.shared_calls.replica import Replica, before
 from grapevine.protocols.shared_calls.request import Request, Wait
 from grapevine.protocols.shared_calls.statuses import Publisher
 
-#: A script without the right weights waits so long for a machine that has them. One that has ended waits so long for those that need it.
+#: How long a script with stale weights waits for a donor, and how long a finished script waits for the peers that need it.
 DONOR_SECONDS: Final = 60.0
-#: After it has saved its state for a machine with little memory, a script waits so long for a plan that gives this machine rows.
+#: After saving its state for a peer that is low on memory, a script waits this long for a plan that gives that peer a shard.
 TEAM_SECONDS: Final = 1.0
-#: A machine is not near if its log lacks more than so many training calls.
+#: The others do not wait for a peer whose log lacks more than this many training passes.
 MISSING_CALLS: Final = 8
-APART: Final = "peers {} and {} have different {}. No forward pass is sharded at the moment, so each peer trains its own model"
+APART: Final = (
+    "peers {} and {} have different {}. No forward pass is sharded at the moment, so each peer trains its own model"
+)
 
 
 class Reduce(NamedTuple):
-    """The host must all-reduce a large vector, and then call `Member.reduced`. can_take_part: if not, it must refuse the exchanges, because
-    the script has gone on or this is a second decision."""
+    """Action: the driver must all-reduce a large vector, and then call `Member.reduced`.
+
+    Attributes:
+        position: The position of the all-reduce.
+        close: Its participants and wire format.
+        route: How the vectors move within and between hosts.
+        can_take_part: If False, the driver must refuse the all-reduce, because the script moved on or the decision is a duplicate.
+    """
 
     position: Position
     close: Close
@@ -68,21 +80,32 @@ class Reduce(NamedTuple):
 
 
 class Download(NamedTuple):
-    """The host must fetch the state of a machine, and then call `Member.downloaded`."""
+    """Action: the driver must download a donor's training state, and then call `Member.downloaded`."""
 
     donor: int
     num_bytes: int
 
 
 class Reply(NamedTuple):
-    """The host must answer the script. If it has the sum for this position, it writes it into the vector of the script before."""
+    """Action: the driver must reply to the script.
+
+    Attributes:
+        view: The reply.
+        sum_at: If the driver has the all-reduce result for this position, it first writes it to the script's vector.
+    """
 
     view: View
     sum_at: Position | None
 
 
 class Saved(NamedTuple):
-    """The script has saved the state that `Member.request_state` has asked for. A checkpoint also needs the log up to `frontier`."""
+    """Action: the driver can write a checkpoint, because the script saved its state after `Member.request_state`.
+
+    Attributes:
+        offer: Describes the state.
+        frontier: The checkpoint needs the log up to this position.
+        facts: The values that the peers agreed on.
+    """
 
     offer: Offer
     frontier: Position
@@ -93,10 +116,21 @@ Action: TypeAlias = Reduce | Download | Reply | Saved
 
 
 class Member:
-    """outbox: messages to send, each with its receiver. actions: what the host must do. The host empties both after each call, and then
-    calls `trim`.
+    """Runs the protocol for one peer, without doing any I/O.
 
-    status: of this machine. next_at: when `tick` must be called."""
+    The driver calls one method for each event. It then drains `outbox` and `actions`, and calls `trim`.
+
+    Attributes:
+        slot: This peer's id.
+        outbox: The (receiver, message) pairs to send.
+        actions: The work for the driver.
+        status: This peer's status.
+        plan: The leader's latest sharding plan.
+        peers: The statuses and the liveness of the other peers.
+        leader: The leader role, which any peer may have to take over.
+        next_at: When `tick` must be called.
+        log: This peer's copy of the log.
+    """
 
     def __init__(
         self, slot: int, options: Options, *, host: int, is_secondary: bool = False, replica: Replica | None = None
@@ -114,13 +148,13 @@ class Member:
         self._copying = Copying()
         self._publisher = Publisher(slot)
         self._request = Request(Ask(()), 0.0, is_open=False)
-        self._own: deque[Message] = deque()  # from this machine to itself
+        self._own: deque[Message] = deque()  # from this peer to itself
         self._reducing: set[Position] = set()
-        self._busy: float | None = None  # as in `View`
-        self._askers: dict[int, Position] = {}  # machines that need the state, and from where on
+        self._busy: float | None = None  # the slowest peer's busy seconds, from the last `Result`
+        self._askers: dict[int, Position] = {}  # the earliest acceptable position, by requesting peer
         self._facts = Facts()
         self._notices: deque[Notice] = deque(maxlen=32)
-        self._apart: set[int] = set()  # the machines that a notice has named
+        self._apart: set[int] = set()  # the peers for which a divergence warning was printed
 
     # events
 
@@ -161,7 +195,7 @@ class Member:
         self._proceed(now)
 
     def _may_change_plan(self, costs: dict[int, Cost]) -> bool:
-        """Return whether a kind of call has no plan, or is shared at a loss."""
+        """Return whether a call signature is missing from the plan, or is sharded although that is slower."""
         return any(
             cost.shared_seconds > cost.whole_seconds if kind in self.plan.teams else kind not in self.plan.obstacles
             for kind, cost in costs.items()
@@ -169,9 +203,14 @@ class Member:
         )
 
     def resume(self, facts: Iterable[Fact], frontier: Position, position: Position, file: str) -> None:
-        """Continue from a checkpoint, before the first request of the script. `log` must have its entries already.
+        """Resume from a checkpoint. Call this before the script's first request, after loading the entries into `log`.
 
-        facts, frontier: as in `Saved`. file: the state."""
+        Args:
+            facts: The values that the peers agreed on.
+            frontier: The checkpoint's log is complete up to this position.
+            position: The position of the saved state.
+            file: The path of the saved state.
+        """
         for fact in facts:
             self._learn(fact._replace(is_decided=False))
         self._replica.frontier = max(self._replica.frontier, frontier)
@@ -179,16 +218,18 @@ class Member:
         self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
 
     def request_state(self) -> None:
-        """Let the script save its state after its next step with the right weights, or at its end. The action `Saved` follows."""
+        """Make the script save its state after its next step with current weights, or at its end. A `Saved` action follows."""
         self._askers[self.slot] = ()
 
     def link_up(self, peer: int, now: float) -> None:
+        """Send the agreed values and this peer's status to a newly connected peer."""
         self.peers.links.add(peer)
         self.outbox += [(peer, fact) for fact in self._facts]
         self.outbox.append((peer, self.status))
         self._publisher.hurry()
 
     def link_down(self, peer: int, now: float) -> None:
+        """Forget a disconnected peer. A pending request is sent again, because the leader may have changed."""
         self.peers.remove(peer)
         self.leader.forget(peer)
         self._askers.pop(peer, None)
@@ -198,7 +239,7 @@ class Member:
         self._proceed(now)
 
     def receive(self, peer: int, message: Message, now: float) -> None:
-        """Handle a message of another machine. Raises ValueError if it is invalid."""
+        """Handle a message of another peer. Raises ValueError if it is invalid."""
         is_new = self.peers.hear(peer, now)
         self._receive(peer, message, now)
         if is_new and self.peers.leader(now) == self.slot:
@@ -206,17 +247,17 @@ class Member:
         self._proceed(now)
 
     def reduced(self, position: Position, now: float) -> None:
-        """Handle the end of a `Reduce`, also if it has failed."""
+        """Handle the end of a `Reduce` action, whether or not it succeeded."""
         self._reducing.discard(position)
         self._proceed(now)
 
     def downloaded(self, file: str, now: float) -> None:
-        """Handle the end of a `Download`. file: the state; empty if it has not arrived."""
+        """Handle the end of a `Download` action. `file` is the path of the state, or empty if the download failed."""
         self._copying.end(file, now)
         self._proceed(now)
 
     def leave(self, now: float) -> None:
-        """Tell the others that the script is gone, so that they do not wait until this machine is silent."""
+        """Announce that the script exited, so that the other peers need not wait for a timeout."""
         self.status = self.status._replace(has_left=True)
         self._publish(now)
 
@@ -238,6 +279,7 @@ class Member:
                 self._publisher.reached.add(machine)
 
     def _receive(self, peer: int, message: Message, now: float) -> None:
+        """Validate and dispatch a message from any peer, including this one."""
         request = self._request
         match message:
             case Status():
@@ -289,6 +331,7 @@ class Member:
                 raise ValueError("invalid message")
 
     def _receive_sum(self, encoded: bytes, close: Close, route: Route) -> None:
+        """Log the entry of a large all-reduce. If this peer is a participant, make the driver start or refuse it."""
         if not isinstance(entry := decode(encoded), Entry):
             raise ValueError("invalid message")
         is_new = entry.position not in self.log
@@ -307,7 +350,10 @@ class Member:
         self.actions.append(Reduce(entry.position, close, route, can_take_part))
 
     def _compare(self, peer: int, mark: Mark) -> None:
-        """Name a machine whose whole call differs. Only the first input counts, because the others can be drifted results of a model."""
+        """Warn if another peer ran a replicated pass with different inputs or optimizer settings.
+
+        Only the first input is compared, because the others can be model outputs that drifted.
+        """
         entry = self.log.get(mark.position)
         if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._apart:
             return
@@ -321,6 +367,7 @@ class Member:
                 self._send(machine, Notice(APART.format(*sorted((self.slot, peer)), what)))
 
     def _learn(self, fact: Fact) -> None:
+        """Record a shared value. If it is only a proposal, broadcast the value that wins."""
         decided = self._facts.decide(fact)
         if not fact.is_decided:
             self.outbox += [(machine, decided) for machine in self.peers.links]
@@ -328,6 +375,7 @@ class Member:
             self._request.fact = decided
 
     def _offer(self, offer: Offer) -> None:
+        """Offer the state that the script just saved to the peers that requested it, and to a pending checkpoint."""
         for machine, after in list(self._askers.items()):
             if machine == self.slot:
                 self.actions.append(Saved(offer, before(offer.position), [*self._facts]))
@@ -339,14 +387,14 @@ class Member:
                     self._request.needs_in_team = machine
 
     def _publish(self, now: float) -> None:
-        """Send the status of this machine to those that need it."""
+        """Update this peer's status, and send it to the peers that need it."""
         others, replica, copying = self.peers.live(now), self._replica, self._copying
         status = self.status._replace(frontier=replica.frontier)
         backlog = replica.log.backlog(status.position)
         # The backlog only shows the entries that have arrived.
         has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + MISSING_CALLS,)
         self.status = status._replace(
-            # A first process that is only a little behind must not fast-forward after its secondaries.
+            # A secondary hides its log, so that a primary that is only slightly behind does not start to fast-forward.
             frontier=replica.frontier if self._is_needed or not status.is_secondary else (),
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
@@ -362,7 +410,7 @@ class Member:
     # progress
 
     def _proceed(self, now: float) -> None:
-        """Do all that is possible or due now."""
+        """Advance the protocol after an event: send what is due, run the leader role, and reply to the script if possible."""
         self.peers.run(now)
         is_resting = self.is_resting
         self._request.has_rested |= is_resting
@@ -392,6 +440,7 @@ class Member:
         self.next_at = min(deadline, self._publisher.due_at)
 
     def _copy(self, others: dict[int, Status], now: float) -> None:
+        """Request the training state from a donor if this peer's weights are stale and a transfer is due."""
         copying, ask = self._copying, self._request.ask
         copying.watch(others, now)
         if self.status.is_exact or self.status.has_ended:
@@ -402,7 +451,7 @@ class Member:
             self._send(donor, NeedState((ask.position[0] + ask.lead, 0) if ask.lead and ask.position else ask.position))
 
     def _forward(self, others: dict[int, Status], leader: int) -> None:
-        """Send the open shards or the open fact of the script to the leader, also to a new one."""
+        """Send the script's pending shards or proposed value to the leader, and again after a change of leader."""
         request = self._request
         if request.sent_to == leader:
             return
@@ -417,11 +466,11 @@ class Member:
             self._send(leader, shards._replace(serial=self._replica.serial))
 
     def _is_decided(self, position: Position, others: dict[int, Status]) -> bool:
-        """Return whether this log or another one has got past this position."""
+        """Return whether any peer's log has reached this position."""
         return self._replica.has(position) or self._replica.head(others) >= position
 
     def _has_reached(self, ask: Ask, others: dict[int, Status]) -> bool:
-        """Return whether the cluster has got to where a fast-forward may continue."""
+        """Return whether the cluster has reached the step or entry that a fast-forwarding script waits for."""
         if ask.until == "step":
             return self.peers.stepped > ask.position
         return ask.until != "entry" or self._is_decided(ask.position, others)
@@ -429,7 +478,7 @@ class Member:
     # the reply
 
     def _wait(self, others: dict[int, Status]) -> Wait:
-        """Return the state of the open request."""
+        """Return what the pending request is waiting for."""
         request, goal = self._request, self._request.goal
         if not request.role and request.shards is not None and request.ask.position in self._reducing:
             return Wait.SUM
@@ -439,7 +488,7 @@ class Member:
         return Wait.HOLD if is_held and goal not in (Wait.FACT, Wait.RELEASE) else goal
 
     def _is_answered(self, others: dict[int, Status], now: float) -> bool:
-        """Return whether the script may go on."""
+        """Return whether the pending request can be answered now."""
         match wait := self._wait(others):
             case Wait.FACT:
                 return self._has_fact()
@@ -458,13 +507,14 @@ class Member:
         return self._request.fact is not None and self._request.fact.is_decided
 
     def _is_released(self, others: dict[int, Status], now: float) -> bool:
-        """Return whether a script that has ended must save its state, or no other machine needs it any more."""
+        """Return whether to wake a finished script, either to save its state or because no peer needs it any more."""
         waiting = [each for each in others.values() if not each.is_secondary and self.slot not in each.released]
         is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
         is_awaited = bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_secondary)
         return bool(self._askers) or not is_awaited
 
     def _has_team(self, now: float) -> bool:
+        """Return whether the peer that is low on memory now has a shard, or the wait for that timed out."""
         has_rows = any(self._request.needs_in_team in team for team in self.plan.teams.values())
         return has_rows or now > self._request.at + TEAM_SECONDS
 
@@ -472,6 +522,7 @@ class Member:
         return self._request.compute is not None or self._replica.has(self._request.ask.position)
 
     def _has_progress(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether a script that waits for an entry or a step can continue."""
         replica, ask = self._replica, self._request.ask
         if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
             return False  # the entry is on its way
@@ -480,7 +531,7 @@ class Member:
         return self._has_no_donor(others, now)
 
     def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
-        """Return whether a fast-forward must give up, because no machine has the right weights."""
+        """Return whether a fast-forward must give up, because no peer has current weights. A potential donor restarts the timeout."""
         if self._copying.helpers(others):
             self._request.at = now
             return False
@@ -489,14 +540,17 @@ class Member:
 
     @property
     def is_resting(self) -> bool:
-        """Whether this is a further process that would only take processor time from the first one. It ends its exchange before."""
+        """Whether this is a secondary that is kept idle, because it would only take CPU time from the primary.
+
+        It first completes any entry that it sent a report for.
+        """
         is_held = self._request.is_open and self._request.shards is None and not self.status.has_ended
         is_useless = not self.plan.is_worth and self.status.position > START and is_held
         return self.status.is_secondary and is_useless and not self._is_needed
 
     @property
     def _is_needed(self) -> bool:
-        """Whether the first process of this host can't compute its calls itself."""
+        """Whether this host's primary depends on its secondaries, because it is out of memory or has stale weights."""
         firsts = (
             each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_secondary
         )
@@ -505,7 +559,7 @@ class Member:
         )
 
     def _stop(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
-        """Return why the script can't stay in the cluster."""
+        """Return why the script must leave the cluster, or "" if it can stay."""
         status = self.status
         if self._replica.is_lost:
             return "forgotten"
@@ -518,12 +572,13 @@ class Member:
         return "needless" if is_idle and have_ended else ""
 
     def _reply(self, others: dict[int, Status]) -> None:
+        """Answer the pending request with the next log entries, the plan and the state of the cluster."""
         request, replica = self._request, self._replica
         entries, frontier = replica.read(request.ask.position, request.ask.cached)
         stop, request.is_open = self._stop(others), False
         offer, file = self._copying.take()
         donors = [each for each in self._copying.helpers(others) if not each.has_ended]
-        # Two late machines must not both give up their weights because each counts on those of the other one.
+        # Two stragglers must not both let their weights go stale, each expecting to copy the other's.
         can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
         compute = None if replica.has(request.ask.position) else request.compute
         messages: list[Message | None] = [compute, request.heal, request.fact, *self._notices]
@@ -555,12 +610,12 @@ class Member:
             data=join([*entries, *(encode(each) for each in messages if each is not None)]),
         )
         if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
-            # The script computes this call whole, so a machine that gets a plan a moment later must not wait for it.
+            # The script will replicate this pass. Report it as passed, so that a peer with a slightly newer plan does not wait.
             self.status = self.status._replace(position=(*request.ask.position, 0))
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
         self.actions.append(Reply(view, request.ask.position if is_sum else None))
 
 
 def _is_small(status: Status) -> bool:
-    """Return whether a machine has run out of memory. The next call that is not shared would make it fast-forward again."""
+    """Return whether a peer ever ran out of memory. The next replicated pass would then force it to fast-forward again."""
     return any(each.max_rows for each in status.costs.values())

@@ -1,7 +1,8 @@
-"""The messages of shared calls: between machines, and between a script and its daemon.
+"""The messages of the default engine: between peers, and between a script and its daemon.
 
 A message is a header, followed by the bytes of its field `data`. Between peers and in the log, the header is protobuf, as declared in
-proto/grapevine/v1/shared_calls.proto. A `LocalMessage` never leaves its host and is never stored, so its header is JSON."""
+proto/grapevine/v1/shared_calls.proto. A `LocalMessage` never leaves its host and is never stored, so its header is JSON.
+"""
 
 from __future__ import annotations
 
@@ -13,31 +14,39 @@ from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.wire.encoding import Amount, Encoding, Number
 from grapevine.wire.protobuf import ProtobufEncoding
 
-#: Where a script is: (training calls so far, other calls and steps since the last one), then the numbers of inner calls and of sums.
-#: Positions are ordered like the events. An evaluation that only one machine makes does not shift the next training call.
+#: A script's logical clock: (training passes so far, other passes and steps since the last one), followed by the indices of nested passes
+#: and all-reduces. Positions sort in program order. An evaluation on only one peer does not shift the position of the next training pass.
 Position: TypeAlias = tuple[Number, ...]
-#: Before the first training call, the machines wait for each other and compare their fingerprints.
+#: The barrier before the first training pass, where the peers wait for each other and compare fingerprints.
 START: Final[Position] = (1,)
-#: The rows that each machine computes, in the order of the batch. A shard has the number of the machine that owns it.
+#: The number of samples in each shard, in batch order. A shard's id is that of the peer that owns it.
 Division: TypeAlias = dict[Number, Number]
 Data: TypeAlias = Annotated[bytes, lambda _: b""]
 
-#: Vectors of at most so many bytes travel to the leader, and are logged. Larger ones are all-reduced directly between the machines.
+#: Vectors up to this size are reduced by the leader and logged. Larger ones are all-reduced directly between the peers.
 SMALL_BYTES: Final = 1 << 17
-#: Gradients with more bytes are streamed: their all-reduce begins before the backward pass has ended.
+#: Larger gradients are streamed: their all-reduce overlaps with the backward pass.
 STREAMED_BYTES: Final = 1 << 19
-#: The name of each sum of gradients begins with this word.
+#: The prefix of the entry name of every gradient all-reduce.
 GRADIENTS: Final = "gradients"
-#: The first byte of these messages and a length of a header of `sharing` are never equal, so both can use one connection.
+#: Starts each message between peers. No message of loader sharding starts with these bytes, so both engines can use one connection.
 PREFIX: Final = b"\xff\xff\xff\xff"
 
 
 class Entry(NamedTuple):
-    """An entry of the log: the results of a call, or a sum of vectors.
+    """An entry of the log: the outputs of a forward pass, or the result of an all-reduce.
 
-    name: identifies the call and the shapes of its inputs. division: empty if one machine has computed the call whole. sources: the
-    machine that has computed each shard. seconds: how long a whole call has taken. gap: the time since the entry before.
-    data: the results of the shards (`join`), or the sum as float32; empty if that was too large for the log."""
+    Attributes:
+        position: Where in the script the operation occurs.
+        name: Identifies the operation and the shapes of its inputs.
+        fingerprint: Lets a peer check that it runs the same operation.
+        division: The shard sizes; empty for a replicated pass.
+        sources: The peer that computed each shard.
+        is_sum: Whether the operation is an all-reduce.
+        seconds: The duration of a replicated pass.
+        gap: The seconds since the previous entry.
+        data: The shards' outputs, packed by `join`, or the reduced float32 vector. Empty if the vector is too large for the log.
+    """
 
     position: Position
     name: str
@@ -55,10 +64,16 @@ StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, lambda text: bytes.fromh
 
 
 class GroupOffer(NamedTuple):
-    """The state of a process with `--trusted-network`, for the leader.
+    """To the leader: the state of a peer's process group between hosts, with `--trusted-network`.
 
-    device: the type of its device; empty if torch.distributed has no backend for it. host: its name or IP address.
-    number, size: of its process group; 0 if it has none. items: its part of the rendezvous."""
+    Attributes:
+        device: The peer's device type; empty if torch.distributed has no backend for it.
+        host: Its host name or IP address.
+        state: How far the rendezvous is.
+        number: The id of its process group; 0 if it has none.
+        size: The world size of that group; 0 if it has none.
+        items: Its contribution to the rendezvous store.
+    """
 
     device: str
     host: str
@@ -69,9 +84,14 @@ class GroupOffer(NamedTuple):
 
 
 class GroupPlan(NamedTuple):
-    """The process group between hosts, from the leader. A new number replaces the previous group.
+    """From the leader: the process group to use between hosts.
 
-    hosts, items: those of all members' offers. is_ready: whether this all-reduce uses the group."""
+    Attributes:
+        number: The group's id. A new id replaces the previous group.
+        hosts: The host name or IP address of each member.
+        items: The rendezvous items of all members.
+        is_ready: Whether this all-reduce uses the group.
+    """
 
     number: Number
     hosts: dict[Number, str]
@@ -80,15 +100,31 @@ class GroupPlan(NamedTuple):
 
 
 class Shards(NamedTuple):
-    """What one machine has computed for an entry. To the leader.
+    """To the leader: one peer's contribution to a forward pass or an all-reduce.
 
-    kind: as in `Cost`. shards: those that `data` contains; they are added up if this is a sum. size: the number of elements of a sum; 0:
-    no sum. may_round: whether a sum may travel with 8 bits. seconds: how long the machine has computed. serial: as in `Close.step`.
-
-    is_streamed: the vector is not complete yet. If a machine is missing, nobody computes its shard, and the entry has no sum.
-    num_exact: as in `Close.size`. is_half: whether the vector has bfloat16. group_size: how many processes of its host the script can reach
-    with torch.distributed. A call without a division is a veto: this machine can't divide it. obstacle: as in `Whole`.
-    are_factors: whether it is a sum of `--compress`. busy: the seconds since the last exchange of this machine has ended."""
+    Attributes:
+        position: The position of the entry.
+        name: The name of the entry.
+        fingerprint: The sender's fingerprint.
+        kind: The id of the call signature.
+        division: The sizes of all shards. For a forward pass, empty means that the sender can't shard it.
+        shards: The shards that the sender computed. For an all-reduce, its vector is their sum.
+        size: The number of elements to all-reduce; 0 for a forward pass.
+        may_round: Whether the vector may be quantized to int8.
+        is_finite: Whether all values are finite.
+        seconds: The sender's compute time.
+        serial: The serial number of the last large all-reduce that the sender saw.
+        is_streamed: Whether the vector is still being computed. If a peer is then missing, its shard is not reassigned, and the entry has
+            no result.
+        num_exact: How many elements at the end of the vector must not be quantized.
+        is_half: Whether the vector is bfloat16.
+        group_size: How many processes on its host the sender can reach with torch.distributed.
+        are_factors: Whether the vector holds the low-rank factors of `--compress`.
+        obstacle: Why the sender can't shard any pass with this call signature.
+        busy: The seconds since the sender's last collective operation ended.
+        offer: With `--trusted-network`, the state of the sender's process group.
+        data: The shards' outputs, or a small float32 vector.
+    """
 
     position: Position
     name: str
@@ -113,7 +149,7 @@ class Shards(NamedTuple):
 
 
 class Compute(NamedTuple):
-    """The request of the leader to compute these shards, and to send them in new `Shards`."""
+    """From the leader: compute these shards, and reply with a new `Shards` message."""
 
     position: Position
     division: Division
@@ -121,28 +157,39 @@ class Compute(NamedTuple):
 
 
 class Whole(NamedTuple):
-    """The reply of the leader to `Shards`: each machine computes this call whole. obstacle: why a machine refuses its whole kind."""
+    """The leader's reply to `Shards` if every peer must compute the full batch.
+
+    Attributes:
+        position: The position of the forward pass.
+        obstacle: Why a peer can't shard any pass with this call signature; empty if only this pass is affected.
+    """
 
     position: Position
     obstacle: str = ""
 
 
 class Heal(NamedTuple):
-    """The request of the leader to broadcast the weights after this step, because a machine has differed at this position."""
+    """From the leader: broadcast the weights after this step, because a peer diverged at this position."""
 
     position: Position
 
 
 class Mark(NamedTuple):
-    """The fingerprint of the first call of a step, which the sender has computed whole. To all machines."""
+    """To all peers: the fingerprint of a step's first forward pass, which the sender replicated."""
 
     position: Position
     fingerprint: Fingerprint
 
 
 class Route(NamedTuple):
-    """gates: for each process in a large sum, the one that exchanges vectors with other hosts for it. grouped: the processes that add up
-    with torch.distributed on their hosts. is_streamed: as in `Shards`. group: the one between hosts."""
+    """How the vectors of a large all-reduce move within and between hosts.
+
+    Attributes:
+        gates: Each participant's node leader, which communicates with the other hosts on its behalf.
+        grouped: The peers that reduce with torch.distributed within their hosts.
+        is_streamed: Whether the all-reduce overlaps with the backward pass.
+        group: The process group between hosts, if any.
+    """
 
     gates: dict[Number, Number]
     grouped: tuple[Number, ...] = ()
@@ -151,8 +198,14 @@ class Route(NamedTuple):
 
 
 class Result(NamedTuple):
-    """A new entry, from the leader. close, route: how the machines all-reduce a large vector for it. data: the encoded `Entry`.
-    busy: the largest of `Shards.busy`; None if a machine was late, or absent from the exchange before."""
+    """From the leader: a newly committed log entry.
+
+    Attributes:
+        close: The participants and the wire format, if the entry needs a large all-reduce.
+        route: The route of that all-reduce.
+        data: The encoded `Entry`.
+        busy: The maximum of `Shards.busy`; None if a peer was late or missed the previous entry.
+    """
 
     close: Close | None
     route: Route | None
@@ -164,12 +217,24 @@ Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower",
 
 
 class Cost(NamedTuple):
-    """What a machine has measured of one kind of call, which is a module with similar inputs. A measurement of 0 is unknown.
+    """A peer's measurements for one call signature, which is a module with similar inputs. 0 means unknown.
 
-    rows, min_rows: of a call, and of a shard. rate: elements of the inputs per second in the forward pass. whole_seconds, shared_seconds:
-    of a call, with its backward pass and its exchanges. num_exchanges, result_bytes, gradient_bytes: for each call.
-    max_rows: for how many rows its device has memory; 0: it has not run out of memory. num_laps, num_shared: the steps with such calls,
-    or the calls of an evaluation, and the shared ones among them. obstacle: what has cost these the most time."""
+    Attributes:
+        rows: The batch size.
+        min_rows: The minimum number of samples in a shard.
+        rate: The throughput of the forward pass, in input elements per second.
+        whole_seconds: The duration of a replicated forward and backward pass.
+        shared_seconds: The duration of a sharded forward and backward pass, including communication.
+        num_exchanges: Collective operations per pass.
+        result_bytes: Output bytes per pass.
+        gradient_bytes: Gradient bytes per pass.
+        max_rows: How many samples fit on the device; 0 if it never ran out of memory.
+        num_laps: The number of iterations: steps with this call signature, or forward passes in an evaluation.
+        num_shared: How many of these iterations were sharded.
+        obstacle: The bottleneck of the sharded iterations.
+        label: The name of the module.
+        is_in_step: Whether it is a training pass, or occurs in most steps.
+    """
 
     rows: Number
     min_rows: Number
@@ -183,18 +248,20 @@ class Cost(NamedTuple):
     num_laps: Number = 0
     num_shared: Number = 0
     obstacle: Obstacle = "short"
-    label: str = ""  # of its module
-    is_in_step: bool = False  # whether it is a training call, or most steps have it
+    label: str = ""
+    is_in_step: bool = False
 
 
 class StepCost(NamedTuple):
-    """What a peer has measured of whole steps.
+    """A peer's measurements of entire training steps.
 
     Attributes:
         replicated_seconds: The duration of a step without sharding; 0 if it is unknown.
         sharded_seconds: The same with sharding.
+        num_steps: The number of steps.
+        num_sharded: How many of them were sharded.
         credit: How many seconds experiments with sharding may still lose.
-        evaluation: The fraction of the time that goes to shardable calls outside the steps.
+        evaluation: The fraction of the time spent in shardable forward passes outside the steps.
     """
 
     replicated_seconds: Amount = 0.0
@@ -206,10 +273,13 @@ class StepCost(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """Which calls are shared, from the leader.
+    """From the leader: which forward passes are sharded, and across which peers.
 
-    teams: for each kind of call that is shared, the work per second of its machines. obstacles: why other kinds are not worth sharing.
-    is_worth: whether any call would be shared if no machine were behind."""
+    Attributes:
+        teams: For each sharded call signature, the throughput of each participating peer. Shard sizes are proportional to it.
+        obstacles: Why the other call signatures are not worth sharding.
+        is_worth: Whether any pass would be sharded if no peer were behind.
+    """
 
     teams: dict[Number, dict[Number, Amount]] = {}  # noqa: RUF012
     obstacles: dict[Number, Obstacle] = {}  # noqa: RUF012
@@ -217,18 +287,32 @@ class Plan(NamedTuple):
 
 
 class Status(NamedTuple):
-    """The state of a machine, and its sign of life. statuses.py decides who gets it.
+    """A peer's state, which also serves as its heartbeat. statuses.py decides who receives it.
 
-    position: of its script. frontier: its log is complete up to here. stepped: the position of its last optimizer step with the right
-    weights. is_exact: whether its script has the right weights. loaded: where it has last copied them. is_secondary: whether this
-    is a further
-    process of a machine, whose output nobody sees. has_ended: its script waits until nobody needs it. has_left: it is gone.
-    lag: by how many seconds it is behind. is_near: whether the others can wait so long.
-    is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
-    that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon.
-    lacks_memory: its script waits until another machine has computed the present call. is_resuming: it fast-forwards to a checkpoint, so it
-    will have the right weights. leader: the machine that it follows; -1: that one may be lost. steady: from a leader, the machines for
-    which it vouches. is_resting: its daemon holds its script, so nobody waits for it."""
+    Attributes:
+        position: The position of its script.
+        frontier: Its log is complete up to this position.
+        stepped: The position of its last optimizer step with current weights.
+        is_exact: Whether its weights are current. They are stale during a fast-forward.
+        loaded: The position at which it last loaded a training state.
+        is_secondary: Whether it is an additional peer of its host, whose output is hidden.
+        has_ended: Whether its script finished, and only waits until no peer needs it.
+        has_left: Whether it left the cluster.
+        lag: How many seconds it is behind.
+        is_near: Whether the lag is short enough for the others to wait.
+        is_copying: Whether it is fetching a training state.
+        holds: Whether the others must wait until it has loaded that state and caught up.
+        released: The finished peers that it no longer needs.
+        delay: The round-trip time to its leader, in seconds.
+        host: An id that all peers of one daemon share.
+        lacks_memory: Whether it ran out of memory, and waits for another peer to compute the current pass.
+        is_resuming: Whether it is fast-forwarding to a checkpoint, and so will have current weights.
+        is_resting: Whether its daemon keeps its script idle, so that no peer waits for it.
+        leader: The peer that it follows; -1 if that peer may have failed.
+        steady: From a leader: the followers that it confirms to be live and up to date.
+        costs: Its measurements for each call signature.
+        step: Its measurements of entire steps.
+    """
 
     position: Position = ()
     frontier: Position = ()
@@ -255,7 +339,7 @@ class Status(NamedTuple):
 
     @property
     def is_steady(self) -> bool:
-        """Whether the machine trains in step with the others, and needs only its leader."""
+        """Whether the peer is up to date and training normally, so that it only needs its leader's status."""
         is_special = self.has_ended or self.has_left or self.is_copying or self.holds or self.lacks_memory
         return (
             self.position > START
@@ -272,7 +356,13 @@ class Fetch(NamedTuple):
 
 
 class Entries(NamedTuple):
-    """The reply to `Fetch`: all entries up to `frontier`. is_lost: the log has forgotten the first of them."""
+    """The reply to `Fetch`.
+
+    Attributes:
+        frontier: The reply has all requested entries up to this position.
+        is_lost: Whether the sender's log no longer has the first of them.
+        data: The encoded entries, packed by `join`.
+    """
 
     frontier: Position
     is_lost: bool
@@ -286,9 +376,16 @@ class NeedState(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """The reply to `NeedState`: the state at this position can be fetched. num_bytes: 0 if the machine can't send a state.
-    is_final: it was saved at the end of the script. seconds: how long that took. steps: how many it contains.
-    sources: for a checkpoint, the digests of the script's files, as JSON."""
+    """The reply to `NeedState`: a training state is ready for download.
+
+    Attributes:
+        position: Where the state was saved.
+        num_bytes: Its size; 0 if the peer can't provide a state.
+        is_final: Whether it was saved at the end of the script.
+        seconds: How long saving took.
+        steps: The number of optimizer steps that it includes.
+        sources: For a checkpoint, the digests of the script's files, as JSON.
+    """
 
     position: Position
     num_bytes: Number
@@ -299,9 +396,13 @@ class Offer(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """Something that must be equal on all machines, such as the order of a folder. The first value that reaches the leader counts.
+    """A value that all peers must agree on, such as the order of a directory listing. The first one to reach the leader wins.
 
-    is_decided: whether it comes from the leader."""
+    Attributes:
+        key: Identifies the value.
+        is_decided: True for the leader's decision, False for a proposal.
+        data: The value.
+    """
 
     key: Number
     is_decided: bool
@@ -309,13 +410,19 @@ class Fact(NamedTuple):
 
 
 class Measure(NamedTuple):
-    """The request of the leader for a `Probe`."""
+    """From the leader: reply with a `Probe`. A large one measures bandwidth, and an empty one latency."""
 
     is_large: bool
 
 
 class Probe(NamedTuple):
-    """Useless bytes, with which the leader measures a link. num_left: how many more follow. waited: as in `Peers`."""
+    """A message that the leader times to measure a link.
+
+    Attributes:
+        num_left: How many more messages of this probe follow.
+        waited: The total seconds that the sender's daemon has waited for a CPU core.
+        data: Padding.
+    """
 
     num_left: Number
     waited: Amount
@@ -323,7 +430,7 @@ class Probe(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """A sentence for the terminal of each machine."""
+    """A message for each peer to print."""
 
     sentence: str
 
@@ -332,9 +439,21 @@ class Notice(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """What a script has computed so far, for the metrics and the page. loss: of its last step, or NaN. differs: whether `problem` is
-    that it differs from the others. The other fields: as in `ScriptStatus`. samples, seconds and recomputed never fall.
-    milliseconds: of each of `TIME_PARTS`."""
+    """A script's running totals, for the metrics and the web page.
+
+    Attributes:
+        steps: The number of optimizer steps.
+        samples: The number of samples that it computed. Never decreases.
+        seconds: Its compute time. Never decreases.
+        loss: The loss of its last step, or NaN.
+        gain: The speedup over a single machine.
+        limit: The main bottleneck, as a key of `LIMITS`.
+        reason: The explanation of that bottleneck for the user.
+        recomputed: The number of samples that it recomputed for each other peer. Never decreases.
+        problem: The problem to show to the user, or "".
+        differs: Whether the problem is that this peer diverged from the others.
+        milliseconds: The time spent in each of `TIME_PARTS`.
+    """
 
     steps: Number = 0
     samples: Amount = 0.0
@@ -350,14 +469,30 @@ class Totals(NamedTuple):
 
 
 class Ask(NamedTuple):
-    """The request of a script. The daemon replies with a `View` of the same number, unless the next request comes first.
+    """A script's request to its daemon. The daemon replies with a `View`, unless the next request arrives first.
 
-    until: what the reply waits for. "": nothing. "entry": the log has reached `position`, or no machine has. "step": another machine has
-    made a later optimizer step. "end": no machine needs this script any more. The reply also waits for the answers to `Shards` and `Fact`.
-    cached: the last entry that the script has. vector: the file of the vector for a large sum. is_half: whether that has bfloat16.
-    saved: the file of the state in `Offer`. data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and
-    `Shards`, `Offer`, `Fact`, `Mark` or `Notice`. kind: of the call at `position`, if the script is about to compute it.
-    costs, step, totals: None if they have not changed. lead: the state that ends a fast-forward must be this many training calls ahead."""
+    Attributes:
+        position: The script's position.
+        until: What the reply waits for, besides the answers to any `Shards` or `Fact` in `data`. With "entry", the log must reach
+            `position`, unless no peer got that far. With "step", another peer must take a later optimizer step. With "end", no peer may
+            need this script any more.
+        cached: The position of the last entry that the script already has.
+        stepped: The position of its last optimizer step with current weights.
+        is_exact: Whether its weights are current.
+        loaded: The position at which it last loaded a training state.
+        costs: Its measurements for each call signature; None if unchanged.
+        step: Its measurements of entire steps; None if unchanged.
+        totals: Its running totals; None if unchanged.
+        lacks_memory: Whether it ran out of memory in the current pass.
+        vector: The path of a new shared buffer for large all-reduces, or "".
+        is_half: Whether that buffer holds bfloat16.
+        saved: The path of the state that the `Offer` in `data` describes.
+        kind: The call signature of the pass at `position`, if the script is about to compute it.
+        lead: The state that ends a fast-forward must be this many training passes ahead.
+        number: The sequence number, which the reply repeats.
+        data: Encoded messages, packed by `join`: the `Entry` of each replicated pass, and any `Shards`, `Offer`, `Fact`, `Mark` or
+            `Notice`.
+    """
 
     position: Position
     until: Literal["", "entry", "step", "end"] = ""
@@ -386,24 +521,47 @@ FAILED: Final = -1
 
 
 class Progress(NamedTuple):
-    """The elements of a streamed vector before `stop` are complete: from the script its gradients, and from the daemon their sum.
+    """Reports how much of a streamed vector is ready: gradients if the script sends it, reduced values if the daemon does.
 
-    FAILED gives the sum up. The daemon ends each stream with that or with the size of the vector."""
+    Attributes:
+        stop: The number of leading elements that are ready, or `FAILED` to abort the all-reduce. The daemon ends every stream with `FAILED`
+            or the size of the vector.
+    """
 
     stop: Number
 
 
 class View(NamedTuple):
-    """The reply of the daemon.
+    """The daemon's reply to its script. A donor is a running peer that can send its training state, now or later.
 
-    frontier: the script has received all entries up to here. head: how far the foremost other machine is. stepped: the last optimizer
-    step of another machine. may_skip: whether a fast-forward would pay. can_copy: whether a machine can send its state later.
-    can_compute: whether one has the right weights, and does not lack memory.
-    can_resume: whether the script gets the state of a checkpoint as soon as it fast-forwards.
-    is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
-    has_vector: the sum is in the vector. role: in a sum that begins now. offer, state: a state of another machine, and its file. stop: why
-    this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Whole`, `Heal`, `Fact` or
-    `Notice`. busy: as in the last `Result`."""
+    Attributes:
+        plan: The current sharding plan.
+        frontier: The script now has all entries up to this position.
+        head: How far the longest log of another peer reaches.
+        stepped: The position of the latest optimizer step of another peer.
+        num_machines: The number of live peers, including this one.
+        may_skip: Whether a fast-forward is worthwhile.
+        can_copy: Whether there is a donor.
+        can_follow: Whether a donor is ahead of this peer, or is resuming from a checkpoint.
+        can_compute: Whether there is a donor that is not out of memory.
+        can_resume: Whether the script gets a checkpoint's state as soon as it fast-forwards.
+        is_needed: Whether another peer may need this script's state.
+        save_after: If set, the script must save its state at this position or later.
+        has_vector: Whether the all-reduce result is in the shared buffer.
+        role: The script's role in a streamed all-reduce that starts now.
+        offer: Describes a state that was downloaded from a donor.
+        state: The path of the state to load, or "".
+        stop: Why the script must leave the cluster: the entries that it needs were lost ("forgotten"), or it is a secondary peer and all
+            primaries finished ("needless").
+        busy: The longest time that a peer worked between the last two collective operations; None if unknown.
+        has_rested: Whether the peer was kept idle during this request.
+        is_alone: Whether all other peers, if any, are idle and behind this one.
+        round_trip: The round-trip time to the farthest host, in seconds.
+        has_original_donor: Whether there is a donor that never loaded a state itself.
+        group: The process group between hosts for the all-reduce that starts now.
+        number: The sequence number of the request.
+        data: Encoded messages, packed by `join`: the next entries, and any `Compute`, `Whole`, `Heal`, `Fact` or `Notice`.
+    """
 
     plan: Plan = Plan()
     frontier: Position = ()
@@ -412,7 +570,7 @@ class View(NamedTuple):
     num_machines: Number = 1
     may_skip: bool = False
     can_copy: bool = False
-    can_follow: bool = False  # whether such a machine is ahead of this one
+    can_follow: bool = False
     can_compute: bool = False
     can_resume: bool = False
     is_needed: bool = False
@@ -423,11 +581,11 @@ class View(NamedTuple):
     state: str = ""
     stop: Literal["", "forgotten", "needless"] = ""
     busy: Amount | None = None
-    has_rested: bool = False  # during this request
-    is_alone: bool = False  # whether all other peers, if any, are idle and behind this one
-    round_trip: Amount = 0.0  # seconds to the farthest host and back
-    has_original_donor: bool = False  # whether a peer that has never loaded a state can send its own
-    group: GroupPlan | None = None  # as in `Route`, for the sum of `role`
+    has_rested: bool = False
+    is_alone: bool = False
+    round_trip: Amount = 0.0
+    has_original_donor: bool = False
+    group: GroupPlan | None = None
     number: Number = 0
     data: Data = b""
 
@@ -443,6 +601,7 @@ _LOCAL_PREFIX: Final = b"JSON"
 
 
 def encode(message: Message) -> bytes:
+    """Serialize a message as prefix, header length, header and payload."""
     if isinstance(message, LocalMessage):
         prefix, header = _LOCAL_PREFIX, _LOCAL_HEADERS.encode(message)
     else:
@@ -469,12 +628,12 @@ def _is_divided(division: Division, sources: Mapping[int, int]) -> bool:
 
 
 def join(parts: Iterable[bytes]) -> bytes:
-    """Return several byte strings as one."""
+    """Pack byte strings into one, each prefixed with its length."""
     return b"".join(each for part in parts for each in (len(part).to_bytes(4, "little"), part))
 
 
 def split(data: bytes) -> list[bytes]:
-    """Return the byte strings that `join` has got. Raises ValueError."""
+    """Unpack the result of `join`. Raises ValueError if it is truncated."""
     parts, start = [], 0
     while start < len(data):
         end = start + 4 + int.from_bytes(data[start : start + 4], "little")

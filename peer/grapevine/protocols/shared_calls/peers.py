@@ -1,4 +1,4 @@
-"""The failure detector of one machine: which others are live, what they have reported, and who leads."""
+"""A heartbeat failure detector. It tracks which peers are live, their latest statuses, and which peer leads."""
 
 from __future__ import annotations
 
@@ -8,17 +8,27 @@ from typing import Final
 from grapevine.balancing.silence import SILENT_SECONDS, SilenceLimit
 from grapevine.protocols.shared_calls.messages import Position, Status
 
-#: The `SilenceLimit` of each machine. It shrinks with each message.
+#: The maximum of each peer's adaptive timeout (`SilenceLimit`), and the factor by which each message shrinks the timeout.
 MAX_SILENT_SECONDS: Final = 20.0
 SILENT_DECAY: Final = 0.998
 
 
 class Peers:
-    """links: the machines with a link. local: those of this daemon; the host adds them.
-    statuses: the last one of each. stepped: the last optimizer step that any of them has reported.
-    has_met_first: whether one of them was no further process of a machine. delay: the round trip to the leader; the host sets it.
-    num_transfers: how many large vectors travel, behind which statuses can wait for long; the host counts them.
-    waited: the seconds for which this daemon has waited for a core; the host sets it before the messages of a probe."""
+    """One peer's view of the other peers.
+
+    The driver maintains `local`, `num_transfers`, `delay`, `waited` and `round_trip`.
+
+    Attributes:
+        links: The connected peers.
+        local: The peers of this daemon.
+        statuses: The latest status of each peer.
+        stepped: The position of the latest optimizer step that any of them reported.
+        has_met_primary: Whether a status ever arrived from a primary peer, which is the first peer of a host.
+        num_transfers: The number of large all-reduces in progress. Heartbeats can queue behind them for a long time.
+        delay: The round-trip time to the leader, in seconds.
+        waited: The total seconds that this daemon has waited for a CPU core. Updated before each link probe.
+        round_trip: The round-trip time to the farthest host, in seconds.
+    """
 
     def __init__(self, slot: int) -> None:
         self.links: set[int] = set()
@@ -28,14 +38,14 @@ class Peers:
         self.has_met_first = False
         self.num_transfers = 0
         self.delay = self.waited = 0.0
-        self.round_trip = 0.0  # as in `View`; the host sets it
+        self.round_trip = 0.0
         self._slot = slot
         self._heard_at: dict[int, float] = {}
         self._limits: dict[int, SilenceLimit] = {}
         self._ran_at, self._ended_at = math.inf, -math.inf
 
     def hear(self, peer: int, now: float) -> bool:
-        """Record a sign of life of a machine, and of those for which it vouches. Return whether it was unknown or silent before."""
+        """Record a heartbeat of a peer, and of the followers that it confirms to be live. Return whether it was unknown or timed out."""
         self.run(now)
         is_new = not self._is_live(peer, now)
         if peer not in self._limits:
@@ -50,23 +60,24 @@ class Peers:
         return is_new
 
     def is_overdue(self, peer: int, now: float) -> bool:
-        """Return whether another machine is halfway to being silent."""
+        """Return whether another peer has been silent for half of the base timeout."""
         return peer != self._slot and now > self._heard_at[peer] + SILENT_SECONDS / 2
 
     def see(self, peer: int, status: Status, now: float) -> None:
+        """Store a peer's latest status."""
         if status.has_ended and not self.statuses.get(peer, Status()).has_ended:
             self._ended_at = now
         self.statuses[peer], self.stepped = status, max(self.stepped, status.stepped)
         self.has_met_first |= not status.is_secondary
 
     def run(self, now: float) -> None:
-        """Record that this machine runs. The time in which it was paused or busy does not count as silence of the others."""
+        """Extend all timeouts by the time in which this peer was suspended or busy, and so could not receive heartbeats."""
         if now - self._ran_at > SILENT_SECONDS / 2 or (self.num_transfers and now > self._ran_at):
             self._heard_at = {peer: at + now - self._ran_at for peer, at in self._heard_at.items()}
         self._ran_at = now
 
     def reach(self, peer: int, position: Position) -> None:
-        """Record that the script of a machine is at this position, which can be newer than its status."""
+        """Update a peer's position from a shard report, which can be newer than its status."""
         if (status := self.statuses.get(peer)) is not None:
             self.statuses[peer] = status._replace(position=position, is_exact=True)
 
@@ -79,13 +90,13 @@ class Peers:
         return peer in self._heard_at and now < self._heard_at[peer] + self._limits[peer].seconds + self.delay
 
     def live(self, now: float) -> dict[int, Status]:
-        """Return the statuses of the other machines that are not silent."""
+        """Return the statuses of the other peers that neither timed out nor left."""
         return {
             peer: status for peer, status in self.statuses.items() if self._is_live(peer, now) and not status.has_left
         }
 
     def reliable(self, now: float) -> dict[int, Status]:
-        """Like `live`, without the machines that may have ended with another one, because nothing has arrived from them since."""
+        """Like `live`, but omit running peers that sent nothing since another peer finished. They may have finished too."""
         return {
             peer: each
             for peer, each in self.live(now).items()
@@ -93,4 +104,5 @@ class Peers:
         }
 
     def leader(self, now: float) -> int:
+        """Return the lowest id of a live peer."""
         return min([self._slot, *self.live(now)])

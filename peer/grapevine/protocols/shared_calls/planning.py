@@ -1,7 +1,10 @@
-"""Calculates from measured times which machines share which kind of call.
+"""Plans which forward passes are sharded, and across which peers.
 
-A call is shared unless that can't pay even at best. Then measured times decide: those of whole steps (step_choice.py), and its own
-(retries.py)."""
+An optimistic cost model first rules out the call signatures that sharding can't speed up. For the rest, measured times decide: those of
+entire steps (step_choice.py), and those of each call signature (retries.py).
+
+A team maps the peers that shard a pass to their throughput. A secondary is an additional peer on a host, besides the primary.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,22 @@ from grapevine.protocols.shared_calls.messages import Cost, Division, Obstacle, 
 from grapevine.protocols.shared_calls.retries import MARGIN, Retries
 from grapevine.protocols.shared_calls.step_choice import StepChoice, Verdict
 
-#: No exchange takes less than so many seconds besides the round trip.
+#: The minimum overhead of a collective operation, in addition to the round-trip time.
 EXCHANGE_SECONDS: Final = 0.002
 #: A shard may exceed `Cost.max_rows` by this factor, because its size is rounded.
 ROUNDING: Final = 1.25
-#: The shards change if a call would otherwise take so much longer, as a fraction.
+#: Shards are rebalanced if a pass would otherwise be slower by this fraction.
 IMBALANCE: Final = 0.04
-#: Further processes of a host keep running only for evaluations if these take at least this fraction of the time.
+#: If only evaluations are worth sharding, they must take this fraction of the time to keep the secondaries running.
 EVALUATION_SHARE: Final = 0.2
 
 
 class History:
-    """The leader's earlier decisions.
+    """The planner's state between two plans.
 
     Attributes:
-        kinds: The teams and the retries of each kind of call.
-        steps: The choice for whole steps.
+        kinds: The shard balancer and the retry policy of each call signature.
+        steps: The choice between sharded and replicated steps.
     """
 
     def __init__(self) -> None:
@@ -40,8 +43,13 @@ class History:
 
 
 class Network(NamedTuple):
-    """delay: the round trip to each machine. result_rate: bytes per second of an all-gather. gradient_rate: of an all-reduce. They are
-    infinite unless a link is known to be slow."""
+    """The network parameters of the cost model. Both rates are infinite unless a link is known to be slow.
+
+    Attributes:
+        delay: The round-trip time to each peer, in seconds.
+        result_rate: The throughput of an all-gather of outputs, in bytes per second.
+        gradient_rate: The throughput of an all-reduce of gradients, in bytes per second.
+    """
 
     delay: Mapping[int, float]
     result_rate: float
@@ -49,7 +57,7 @@ class Network(NamedTuple):
 
 
 def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
-    """Return how many of the rows each machine computes. Machines without rows are left out."""
+    """Split a batch of `rows` samples by the peers' speeds, and return the shard sizes. Peers without samples are omitted."""
     return dict(_divided(tuple(sorted(speeds.items())), rows, min_rows))
 
 
@@ -67,8 +75,15 @@ def make_plan(
     before: Plan,
     history: History,
 ) -> Plan:
-    """Return the next plan. statuses: of all machines that run their script. ready: those that are in step. Teams that are almost as good
-    as the best ones stay as they were. history: this function updates it."""
+    """Return the next sharding plan. An existing team is kept if it is almost as fast as the best one.
+
+    Args:
+        statuses: The statuses of all peers whose script is running.
+        ready: The peers that are up to date and can take shards.
+        network: The measured latency and bandwidth.
+        before: The previous plan.
+        history: The planner's state, which is updated in place.
+    """
     candidates, obstacles = _find_candidates(statuses, network, before, history)
     step = min(statuses.values(), key=_rank_steps, default=Status()).step
     in_step = {kind: each.verdict for kind, each in candidates.items() if each.call.cost.is_in_step}
@@ -94,14 +109,14 @@ def make_plan(
 
 
 def _rank_steps(status: Status) -> tuple[bool, bool, float]:
-    """Rank the machine first that would end a step first alone."""
+    """Return the sort key for choosing the baseline: the up-to-date primary with the fastest replicated step."""
     return not (status.is_exact and status.is_near), status.is_secondary, status.step.replicated_seconds or math.inf
 
 
 def _find_candidates(
     statuses: Mapping[int, Status], network: Network, before: Plan, history: History
 ) -> tuple[dict[int, _Candidate], dict[int, Obstacle]]:
-    """Return (the kinds of calls that can pay at best, the obstacles of the others)."""
+    """Return the call signatures that sharding could speed up, and the bottlenecks of the others."""
     candidates: dict[int, _Candidate] = {}
     obstacles: dict[int, Obstacle] = {}
     kinds = {kind for status in statuses.values() for kind in status.costs}
@@ -137,13 +152,14 @@ def _find_candidates(
 
 
 class _Candidate(NamedTuple):
-    """A kind of call that can pay at best.
+    """A call signature that sharding could speed up, according to the cost model.
 
     Attributes:
-        best: Its team if all machines are ready.
-        limit: The seconds that a sharded call may take.
-        obstacle: The reason to report if it is replicated.
-        verdict: From its own times.
+        call: Its cost model.
+        best: Its team if all peers are ready.
+        limit: The seconds that a sharded pass may take.
+        obstacle: The bottleneck to report if it is replicated.
+        verdict: The decision from its own timings, before step times are considered.
     """
 
     call: _Call
@@ -154,7 +170,11 @@ class _Candidate(NamedTuple):
 
 
 class _Call:
-    """One kind of call. A machine that has not measured it counts as an average one. cost: of the machine that would end first alone."""
+    """Estimates the duration of a sharded pass for one call signature. A peer without measurements counts as average.
+
+    Attributes:
+        cost: The baseline: the measurements of the peer that would be fastest alone.
+    """
 
     def __init__(self, costs: Mapping[int, Cost], statuses: Mapping[int, Status], network: Network) -> None:
         def rank(machine: int) -> tuple[bool, bool, float]:
@@ -168,16 +188,17 @@ class _Call:
         self._max_rows = {machine: each.max_rows for machine, each in costs.items() if 0 < each.max_rows < cost.rows}
 
     def best_team(self, machines: Collection[int]) -> dict[int, float]:
+        """Return the best team of the n fastest peers, for any n of at least 2. It is empty if there are too few peers."""
         fastest = sorted(machines, key=lambda machine: (-self._rates[machine], machine))
         teams = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
         return min(teams, key=self._rank, default={})
 
     def _rank(self, team: Mapping[int, float]) -> float:
-        """Like `seconds` without the overlap, so that a link does not hide the differences between teams."""
+        """Return compute plus communication time. Overlap is ignored, so that a slow link does not hide the differences between teams."""
         return self._computing(team) + sum(self._communicating(team).values())
 
     def _team(self, machines: Collection[int]) -> dict[int, float]:
-        """Return the speeds by which the rows are divided. A machine with little memory counts as a slower one."""
+        """Return the speeds that determine the shard sizes. A peer that is low on memory counts as slower, so that its shard fits."""
         rates = {machine: self._rates[machine] for machine in machines}
         free = sum(rate for machine, rate in rates.items() if machine not in self._max_rows)
         for machine in rates.keys() & self._max_rows.keys() if free else ():
@@ -186,21 +207,25 @@ class _Call:
         return rates
 
     def seconds(self, team: Mapping[int, float]) -> float:
-        """Return how long the call takes at least if its rows are divided by these speeds. Gradients can travel meanwhile."""
+        """Return a lower bound for the duration of a sharded pass. The gradient all-reduce overlaps with computation."""
         parts = self._communicating(team)
         return max(self._computing(team), parts["gradients"]) + parts["short"] + parts["results"]
 
     def excess(
         self, team: Mapping[int, float], best: Mapping[int, float], ready: Collection[int], limit: float
     ) -> float:
-        """Return the fraction by which a team is slower than the best one. Infinite: it is not ready, needs more seconds than the limit,
-        or is clearly slower with other machines."""
+        """Return the fraction by which `team` is slower than `best`.
+
+        The result is infinite if the team must be replaced: a member is not ready, the team needs more than `limit` seconds, or a different
+        set of peers is clearly faster.
+        """
         if not team.keys() <= set(ready) or self.seconds(team) > limit:
             return math.inf
         excess = self._rank(team) / self._rank(best) - 1
         return excess if excess <= IMBALANCE or team.keys() == best.keys() else math.inf
 
     def _computing(self, team: Mapping[int, float]) -> float:
+        """Return the compute time of the slowest shard; infinite if a shard does not fit into its peer's memory."""
         rows = max(self.cost.rows, 1)
         division = divide_rows(team, rows, max(self.cost.min_rows, 1))
         if any(count > ROUNDING * self._max_rows.get(machine, count) for machine, count in division.items()):
@@ -209,6 +234,7 @@ class _Call:
         return max(work * count / rows / self._rates[machine] for machine, count in division.items())
 
     def _communicating(self, team: Collection[int]) -> dict[Obstacle, float]:
+        """Return the seconds spent on latency ("short"), on the all-gather ("results") and on the all-reduce ("gradients")."""
         cost, network = self.cost, self._network
         delay = max(network.delay.get(machine, 0.0) for machine in team)
         return {
@@ -218,7 +244,7 @@ class _Call:
         }
 
     def obstacle(self) -> Obstacle:
-        """Return why sharing can't pay."""
+        """Return the bottleneck that keeps sharding from being faster."""
         if self.cost.rows < 2 * self.cost.min_rows:
             return "rows"
         if len(self._rates) < 2:

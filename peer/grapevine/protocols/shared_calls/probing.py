@@ -1,7 +1,8 @@
-"""Measures whether a link is slow. The leader asks for one probe at a time. A round has a large one between two empty ones.
+"""Detects slow links. The leader requests one probe at a time, in rounds of three: empty, large, empty.
 
-Busy cores delay probes too. So a round only speaks for a slow link if it is still slow without the time for which both daemons have
-waited for a core. One fast round shows that the link is fast."""
+CPU contention also delays probes. A round therefore counts as slow only after subtracting the time that both daemons waited for a core. A
+single fast round proves that the link is fast.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +12,26 @@ from typing import Final
 
 from grapevine.protocols.shared_calls.messages import Measure
 
-#: A large probe has so many bytes, in so many messages.
+#: The size of a large probe, and the number of messages that carry it.
 PROBE_BYTES, NUM_PARTS = 1 << 20, 8
-#: A link is slow below so many bytes per second. 1 Gbit/s is slow, and 2.5 Gbit/s is not.
+#: A link is slow below this many bytes per second. 1 Gbit/s is slow, and 2.5 Gbit/s is not.
 SLOW_RATE: Final = 160e6
-#: So many rounds must speak for a slow link.
+#: A link counts as slow after this many slow rounds.
 NUM_SLOW: Final = 3
-#: The plan waits for at most so many rounds. The other links wait so many seconds for a probe.
+#: Planning waits for at most MAX_ROUNDS rounds. An unanswered probe blocks those of other links for at most MAX_SECONDS.
 MAX_ROUNDS: Final = 8
 MAX_SECONDS: Final = 2.0
-#: Until a link has been fast, it gets a further round after so many times the duration of one.
+#: A link that was never fast is probed again after this multiple of a large probe's duration.
 PAUSE: Final = 500
 
 
 class _Link:
-    """asked_at: when the open probe was requested. probes: the round trips of the present round, each with `waited`."""
+    """The measurements of one link.
+
+    Attributes:
+        asked_at: When the pending probe was requested; None if there is none.
+        probes: For each probe of the current round, its round-trip time and the daemons' total CPU wait.
+    """
 
     def __init__(self) -> None:
         self.asked_at: float | None = None
@@ -40,14 +46,17 @@ class _Link:
 
     @property
     def is_known(self) -> bool:
+        """Whether enough rounds were measured to plan with this link."""
         is_clear = self._num_slow >= NUM_SLOW or (self._is_fast and self._num_rounds >= NUM_SLOW)
         return is_clear or self._num_rounds >= MAX_ROUNDS
 
     @property
     def rate(self) -> float:
+        """The bandwidth in bytes per second; infinite unless the link is known to be slow."""
         return math.inf if self._is_fast or self._num_slow < NUM_SLOW else PROBE_BYTES / (self._large - self._empty)
 
     def add(self, seconds: float, waited: float, now: float) -> None:
+        """Record a probe, and evaluate the round if it is complete."""
         self.probes.append((seconds, waited))
         self.asked_at, self._ended_at = None, now
         if len(self.probes) == 3:
@@ -57,16 +66,19 @@ class _Link:
             self._num_slow += (large - self._empty - abs(after - before)) * SLOW_RATE > PROBE_BYTES
 
     def is_due(self, now: float) -> bool:
+        """Return whether the link needs another probe now."""
         is_old = not self._is_fast and now > self._ended_at + PAUSE * self._large
         return self.asked_at is None and (bool(self.probes) or not self.is_known or is_old)
 
 
 class Probing:
+    """Schedules the leader's probes, and estimates the bandwidth of its links."""
+
     def __init__(self) -> None:
         self._links: dict[int, _Link] = {}
 
     def watch(self, machines: Iterable[int]) -> None:
-        """Measure the links to these machines."""
+        """Measure the links to these peers."""
         for machine in machines:
             self._links.setdefault(machine, _Link())
 
@@ -84,7 +96,7 @@ class Probing:
         return None
 
     def add(self, machine: int, waited: float, now: float) -> None:
-        """Handle the end of a probe. waited: how long both daemons have waited for a core so far."""
+        """Record a completed probe. `waited` is the total time that both daemons have waited for a CPU core."""
         if (link := self._links.get(machine)) is not None and link.asked_at is not None:
             link.add(now - link.asked_at, waited, now)
 
@@ -92,5 +104,5 @@ class Probing:
         return machine in self._links and not self._links[machine].is_known
 
     def rate(self, machines: Iterable[int]) -> float:
-        """Return the bytes per second of the slowest link to these machines. Infinite: none is known to be slow."""
+        """Return the bytes per second of the slowest link to these peers; infinite if none is known to be slow."""
         return min((link.rate for link in map(self._links.get, machines) if link), default=math.inf)

@@ -1,4 +1,4 @@
-"""The form in which the log stores an entry. It stays encoded, so the daemon can serve it without decoding it."""
+"""The storage format of log entries. They stay encoded, so the daemon can serve them without decoding."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from grapevine.protocols.shared_calls.messages import GRADIENTS, Entry, Position, encode, join, split
 
-#: The tiers of data. Permanent data are kept for the whole run. Each other tier keeps only its newest `WINDOW_BYTES`.
+#: The retention tiers. Permanent data are kept for the entire run. Each other tier keeps only its newest `WINDOW_BYTES`.
 #: Checkpoints contain these numbers.
 PERMANENT, GRADIENT_SUMS, OTHER_SUMS, TRAINING_RESULTS, EVALUATION_RESULTS = range(5)
 WINDOW_BYTES: Final = 1 << 28
@@ -23,8 +23,16 @@ BATCH_BYTES: Final = 1 << 20
 
 
 class Record(NamedTuple):
-    """key: from `key_of`. seconds, gap: as in `Entry`. brief: the encoded entry with its permanent data.
-    full: the encoded entry with all data; empty if all are permanent, or if the others were dropped. tier: of `full`."""
+    """An encoded log entry whose large values can be dropped separately.
+
+    Attributes:
+        key: The entry's position, encoded by `key_of`.
+        seconds: The duration of a replicated pass.
+        gap: The seconds since the previous entry.
+        tier: The retention tier of `full`.
+        brief: The encoded entry with only its permanent data.
+        full: The encoded entry with all data; empty if all data are permanent, or if the rest was dropped.
+    """
 
     key: bytes
     seconds: float
@@ -52,7 +60,7 @@ def position_of(key: bytes) -> Position:
 
 
 def record_of(entry: Entry, encoded: bytes = b"") -> Record:
-    """Return the record of an entry. encoded: the result of `encode(entry)`, if the caller has it."""
+    """Return the record of an entry. `encoded` is the result of `encode(entry)`, if the caller already has it."""
     key, encoded = key_of(entry.position), encoded or encode(entry)
     tier, permanent = _classify(entry)
     if len(permanent) == len(entry.data):

@@ -1,4 +1,4 @@
-"""Keeps the log of a machine complete: it fetches from other machines the entries that have not arrived with a result."""
+"""Keeps a peer's log complete by fetching the entries that it did not receive from the leader."""
 
 from __future__ import annotations
 
@@ -10,15 +10,21 @@ from grapevine.protocols.shared_calls.records import key_of, position_of, take_b
 
 
 class Replica:
-    """frontier: the log is complete up to here. is_lost: the other machines have forgotten entries that this one needs.
-    serial: the number of the last all-reduce."""
+    """Synchronizes the local log with those of other peers, and serves its entries to them and to the script.
+
+    Attributes:
+        log: The local log.
+        frontier: The log is complete up to this position.
+        is_lost: Whether entries that this peer needs are no longer available.
+        serial: The serial number of the last large all-reduce.
+    """
 
     def __init__(self, log: Log | None = None) -> None:
         self.log = log or Log()
         self.frontier: Position = ()
         self.is_lost = False
         self.serial = 0
-        self._source: int | None = None  # the machine that has not answered a `Fetch` yet
+        self._source: int | None = None  # the peer that has not answered a `Fetch` yet
 
     def has(self, position: Position) -> bool:
         """Return whether the log has the entry at this position, or shows that there is none."""
@@ -29,11 +35,11 @@ class Replica:
         self.frontier = max(self.frontier, before(position))
 
     def head(self, others: Mapping[int, Status]) -> Position:
-        """Return how far the logs of the other machines reach."""
+        """Return how far the logs of the other peers reach."""
         return max((status.frontier for status in others.values()), default=())
 
     def fetch(self, others: Mapping[int, Status], position: Position) -> tuple[int, Fetch] | None:
-        """Return a request and its receiver, if a machine has entries that the script at this position will need."""
+        """Return a request and its receiver, if a peer has entries that the script at this position will need."""
         if self._source in others or self.is_lost:
             return None
         head = self.head(others)
@@ -63,9 +69,10 @@ class Replica:
         self.frontier = max(self.frontier, reply.frontier)
 
     def read(self, position: Position, cached: Position) -> tuple[list[bytes], Position]:
-        """Return (the next encoded entries for the script, up to where they are complete). cached: as in `Ask`.
+        """Return the next encoded entries for the script, and the position up to which they are complete.
 
-        The script never has more than one batch in advance."""
+        Entries up to `cached` are omitted, because the script already has them. It never gets more than one batch in advance.
+        """
         records, is_full = take_batch(self.log.after(position, inclusive=True))
         self.is_lost |= () < position <= self.log.forgotten
         frontier = min(position_of(records[-1].key), self.frontier) if is_full else self.frontier
@@ -74,5 +81,5 @@ class Replica:
 
 
 def before(position: Position) -> Position:
-    """Return a position that is greater than those of all earlier events, also inside of calls, and less than this one."""
+    """Return a position just before this one, but after all earlier events, including nested ones."""
     return (*position[:-1], position[-1] - 1, 1 << 52) if position else ()

@@ -1,4 +1,4 @@
-"""The request of a script that its daemon works on."""
+"""The daemon's state for a script request that it has not answered yet."""
 
 from __future__ import annotations
 
@@ -21,21 +21,33 @@ from grapevine.protocols.shared_calls.messages import (
 class Wait(Enum):
     """The state of an open request: what its reply waits for."""
 
-    NOTHING = auto()  # the script has a role in a sum, or must leave the cluster
+    NOTHING = auto()  # the script has a role in a streamed all-reduce, or must leave the cluster
     SUM = auto()  # the end of an all-reduce, which reads the vector of the script
-    HOLD = auto()  # the end of a download or of a rest
-    FACT = auto()  # the leader's decision about a fact
-    RELEASE = auto()  # after the end of the script: that no other machine needs it
-    TEAM = auto()  # a plan with rows for the machine that gets the saved state
+    HOLD = auto()  # the end of a state transfer or of an idle period
+    FACT = auto()  # the leader's decision on a shared value
+    RELEASE = auto()  # after the end of the script: that no other peer needs it
+    TEAM = auto()  # a plan with a shard for the peer that receives the saved state
     RESULT = auto()  # the leader's answer to the shards
     PROGRESS = auto()  # the entry or step that the script has asked for
 
 
 class Request:
-    """at: since when it waits. is_open: it has no reply yet. shards, fact: what the script has sent for the leader. compute: the leader's
-    request for further shards, or for the whole call. heal: its request for the weights.
-    sent_to: the leader that has the shards or the fact. role, group: as in `View`.
-    needs_in_team: a machine with little memory that gets the state which this request has saved."""
+    """A script's latest request, and the parts of the reply that are known so far.
+
+    Attributes:
+        ask: The script's message.
+        at: When the wait began.
+        is_open: Whether the request is still unanswered.
+        shards: The script's report for the leader.
+        compute: The leader's request to compute additional shards, or to replicate the pass.
+        heal: The leader's request to broadcast the weights.
+        fact: The shared value that the script proposed, and later the one that won.
+        sent_to: The leader to which the report or the proposal was sent.
+        role: The script's role in a streamed all-reduce.
+        group: The process group between hosts for that all-reduce.
+        has_rested: Whether the peer was kept idle during this request.
+        low_memory_receiver: A peer that receives the state saved with this request, and is too low on memory to replicate a pass.
+    """
 
     def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
         self.ask = ask
@@ -53,7 +65,7 @@ class Request:
 
     @property
     def goal(self) -> Wait:
-        """What the request waits for, unless the state of the machine overrides it."""
+        """What the request waits for, unless the state of the peer overrides it."""
         if self.fact is not None:
             return Wait.FACT
         if self.ask.until == "end":
@@ -63,11 +75,11 @@ class Request:
         return Wait.PROGRESS if self.shards is None else Wait.RESULT
 
     def waits_for(self, position: Position) -> bool:
-        """Return whether the script has sent shards for this position, and has not gone on."""
+        """Return whether the script reported shards for this position, and is still waiting for the result."""
         return self.is_open and self.shards is not None and self.shards.position == position
 
     def has_shards_of(self, slot: int, entry: Entry) -> bool:
-        """Return whether the vector of the script contains exactly the shards that an entry expects from this machine."""
+        """Return whether the vector of the script contains exactly the shards that an entry expects from this peer."""
         own = {shard for shard, machine in entry.sources.items() if machine == slot}
         if not own:
             return True

@@ -1,42 +1,53 @@
-"""Decides from measured times whether a kind of call is shared or whole, and when the slower way is tried again.
+"""Chooses between sharding and replicating from measured times, and occasionally retries the slower mode.
 
-Only a retry shows that the cause, such as another program or a warm-up, has gone. Each pause is proportional to the time that a retry
-loses. The clock is the number of laps, as in `Cost`. step_choice.py makes the same choice for whole steps."""
+Only a retry reveals that the cause of a slowdown, such as another program or a warm-up, is gone. The pause between retries is proportional
+to the time that a retry loses. Pauses are counted in iterations: training steps, or forward passes of an evaluation. step_choice.py applies
+the same policy to entire steps.
+"""
 
 from __future__ import annotations
 
 import math
 from typing import Final
 
-#: Whole calls become shared ones if these take at most this fraction of their time.
+#: Sharding replaces replication if it takes at most this fraction of the time.
 MARGIN: Final = 0.9
-#: A measurement needs so many laps in a row. The first one is a warm-up.
+#: The consecutive iterations that are needed to time each mode. The first one is a warm-up.
 SHARED_LAPS, WHOLE_LAPS = 4, 2
-#: A pause is so many times as long as the loss of a retry, so retries cost about 1 % of a long training.
+#: A pause is this multiple of the time that a retry loses, so retries cost about 1 % of a long run.
 PAUSE: Final = 128
-#: Sharing is retried sooner after it has begun to lose: the first pause is as long as the loss, and grows by this factor.
+#: Sharding is retried sooner if it only just became slower: the first pause equals the time lost, and then grows by this factor.
 BACKOFF: Final = 4
-#: A lap of a retry counts as losing at least this fraction of a lap, because machines must catch up.
+#: Each iteration of a retry is assumed to lose at least this fraction of an iteration, because peers must catch up.
 MIN_LOSS: Final = 0.5
-#: They get so many times the length of the pause for that.
+#: A retry allows this multiple of the pause for catching up.
 CATCH_UP: Final = 2
 
 
 class Retries:
-    """The choice for one kind of call. pays: whether shared calls are the faster ones. min_pause: in laps."""
+    """Chooses between sharding and replicating for one call signature, or for entire steps.
+
+    Args:
+        min_pause: The minimum number of iterations between retries.
+
+    Attributes:
+        pays: Whether sharding is currently the faster mode.
+    """
 
     def __init__(self, min_pause: int = 0) -> None:
         self.pays = True
         self._min_pause = min_pause
         self._backoff = 1
-        self._lag = 0.0  # the largest one since sharing has last paid
-        self._since: int | None = None  # the beginning of the present pause or retry
-        self._retry: tuple[int, float] | None = None  # it ends at so many laps of its way, or at so many laps in all
+        self._lag = 0.0  # the maximum since sharding was last the faster mode
+        self._since: int | None = None  # the iteration at which the current pause or retry began
+        self._retry: tuple[int, float] | None = (
+            None  # it ends at this many laps of its way, or at this many laps in all
+        )
         self._length = 0  # of the last retry, which is longer than planned if laps are shorter than the way of a plan
 
     @property
     def is_first_retry(self) -> bool:
-        """Whether no retry has ended since sharing has begun to lose."""
+        """Whether no retry was completed since sharding became the slower mode."""
         return self._backoff == (1 if self._retry is None else BACKOFF)
 
     def shares(
@@ -49,8 +60,17 @@ class Retries:
         lag: float,
         credit: float = math.inf,
     ) -> bool:
-        """Return whether the next calls are shared. shared, whole: the seconds of a call; 0: unknown. slowest: those of a whole call on
-        the slowest machine. lag: for how long the first shared call would wait. credit: the seconds that a retry of sharing may lose."""
+        """Update the policy with new measurements, and return whether to shard the next passes.
+
+        Args:
+            num_laps: The number of iterations so far.
+            num_shared: How many of them were sharded.
+            sharded_seconds: The duration of a sharded pass; 0 if unknown.
+            replicated_seconds: The duration of a replicated pass; 0 if unknown.
+            slowest: The duration of a replicated pass on the slowest peer.
+            lag: How long the first sharded pass would wait for peers to catch up.
+            credit: The seconds that a retry of sharding may lose.
+        """
         since = self._since = num_laps if self._since is None else min(self._since, num_laps)
         if (pays := shared <= whole * (1 if self.pays else MARGIN)) != self.pays:
             if not pays and num_laps > since + SHARED_LAPS * self._backoff:  # it has paid for long, so the cause is new
@@ -59,7 +79,7 @@ class Retries:
             return pays
         num_tried, length = (num_laps - num_shared, WHOLE_LAPS) if pays else (num_shared, SHARED_LAPS)
         if self._retry is not None:
-            # Waiting for machines can use up the credit. After the first shared lap, the measurement is completed.
+            # Waiting for peers can use up the credit. After the first shared lap, the measurement is completed.
             is_too_costly = not (pays or credit) and num_tried + length <= self._retry[0]
             if num_tried < self._retry[0] and num_laps < self._retry[1] and not is_too_costly:
                 return not pays

@@ -1,5 +1,8 @@
-"""The way of a large all-reduce. It is hierarchical: the processes of one host add up their vectors first, and only one of them, the gate,
-exchanges the sum with the other hosts. With `--trusted-network`, all processes use one group of torch.distributed instead."""
+"""Routes a large all-reduce hierarchically.
+
+The peers of each host first reduce their vectors locally. One of them, the node leader (`Route.gates`), then all-reduces the result with
+the other hosts. With `--trusted-network`, all peers use one torch.distributed process group instead.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from grapevine.protocols.shared_calls.messages import GroupPlan, Role, Route, Sh
 
 
 def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[int, Shards]) -> Route:
-    """Return the route for a decision of the leader. A host uses torch.distributed only if each process of its group has rows."""
+    """Return the route of an all-reduce. A host uses torch.distributed only if every member of its process group has a shard."""
     hosts = defaultdict[int, list[int]](list)
     for slot in (*close.weights, *close.receivers):
         hosts[statuses[slot].host].append(slot)
@@ -23,15 +26,15 @@ def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[i
         gates |= dict.fromkeys(slots, min(owners or slots, key=lambda slot: (statuses[slot].is_secondary, slot)))
         if is_streamed and len(owners) > 1 and all(received[slot].group_size == len(owners) for slot in owners):
             grouped += owners
-    # Only gRPC can round to 8 bits, and deliver the sum to processes without rows.
+    # Only the gRPC path can quantize to int8, and deliver the result to peers without a shard.
     is_eligible = is_streamed and len(hosts) > 1 and close.wire != "int8" and len(gates) == len(close.owners)
     if is_eligible and (group := _plan_group(close, received)) is not None:
-        return Route(gates, (), is_streamed, group)  # two groups of NCCL that work at once can deadlock
+        return Route(gates, (), is_streamed, group)  # two concurrent NCCL groups can deadlock
     return Route(gates, tuple(grouped), is_streamed)
 
 
 def group_obstacle(close: Close, received: Mapping[int, Shards]) -> str:
-    """Return why `--trusted-network` can't work among the processes of a sum, or "" if it can or none has the option."""
+    """Return why `--trusted-network` can't work for this all-reduce, or "" if it can or no peer uses the option."""
     offers = {slot: offer for slot in close.owners if (offer := received[slot].offer) is not None}
     if offers and (others := {*close.owners} - offers.keys()):
         return f"peer {min(others)} was started without it"
@@ -40,7 +43,7 @@ def group_obstacle(close: Close, received: Mapping[int, Shards]) -> str:
 
 
 def _plan_group(close: Close, received: Mapping[int, Shards]) -> GroupPlan | None:
-    """Return the group that exactly these processes have, or else a new one. None: one of them can't join a group."""
+    """Return the existing process group of exactly these peers, or else a new one. Return None if a peer can't join a group."""
     offers = {slot: offer for slot in close.owners if (offer := received[slot].offer) is not None}
     states = {offer.state for offer in offers.values()}
     if not offers or "unavailable" in states or group_obstacle(close, received):
@@ -53,7 +56,7 @@ def _plan_group(close: Close, received: Mapping[int, Shards]) -> GroupPlan | Non
 
 
 def is_valid(route: Route, close: Close) -> bool:
-    """Return whether each process of a sum has a gate, which has rows if any of its processes has some."""
+    """Return whether every participant has a node leader, and the node leader of every contributor is itself a contributor."""
     gates, owners = route.gates, close.owners
     if route.group is not None and not route.group.hosts.keys() == gates.keys() == {*owners}:
         return False
@@ -62,7 +65,7 @@ def is_valid(route: Route, close: Close) -> bool:
 
 
 def role_of(slot: int, route: Route, close: Close) -> Role:
-    """Return what the script of a process does in a sum."""
+    """Return the role of a peer's script in an all-reduce."""
     if not (route.is_streamed and slot in close.owners):
         return ""
     if route.group is not None and route.group.is_ready:
@@ -75,12 +78,12 @@ def role_of(slot: int, route: Route, close: Close) -> Role:
 
 
 def senders_of(gate: int, route: Route, close: Close) -> list[int]:
-    """Return the processes whose vectors the daemon of a gate adds up."""
+    """Return the peers whose vectors the node leader's daemon reduces."""
     return [slot for slot in close.owners if route.gates[slot] == gate and (slot == gate or slot not in route.grouped)]
 
 
 def between_gates(route: Route, close: Close) -> Close:
-    """Return the all-reduce among the hosts."""
+    """Return the all-reduce restricted to the node leaders."""
     gates = sorted({*route.gates.values()})
     weights = {gate: 1.0 for gate in gates if gate in close.owners}
     return close._replace(weights=weights, receivers=tuple(gate for gate in gates if gate not in weights))

@@ -1,5 +1,9 @@
-"""Decides which machines get a status. Steady followers send none to each other, because their leader vouches for them. So a follower's
-messages don't grow with the cluster. A machine that is behind, ends or misses its leader exchanges statuses with all."""
+"""Decides which peers receive this peer's status heartbeat.
+
+Steady followers, which are up to date and training normally, send no statuses to each other, because the leader confirms that they are
+live. A follower's traffic therefore does not grow with the cluster. A peer that is behind, finishes or loses its leader exchanges statuses
+with all peers.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,17 @@ import math
 from grapevine.protocols.shared_calls.messages import Status
 from grapevine.protocols.shared_calls.peers import Peers
 
-#: The pause between two statuses. It is longer between a leader and a steady follower while their shards and results are signs of life.
+#: The heartbeat intervals. The longer one applies between a leader and a steady follower while shards and results serve as heartbeats.
 STATUS_SECONDS, STEADY_SECONDS = 0.1, 0.5
 
 
 class Publisher:
-    """due_at: when `publish` must be called. reached: the machines that have got shards or a result since then; the caller adds them."""
+    """Schedules this peer's status messages, and selects their receivers.
+
+    Attributes:
+        due_at: When `publish` must be called next.
+        reached: The peers that were sent shards or a result since the last `publish`. The caller adds them.
+    """
 
     def __init__(self, slot: int) -> None:
         self.due_at = -math.inf
@@ -23,11 +32,11 @@ class Publisher:
         self._refresh_at = -math.inf
 
     def hurry(self) -> None:
-        """Let the next status leave at once."""
+        """Make the next status due immediately."""
         self.due_at = self._refresh_at = -math.inf
 
     def publish(self, status: Status, peers: Peers, now: float) -> list[tuple[int, Status]]:
-        """Return the messages for the present status, each with its receiver."""
+        """Return the (receiver, status) pairs to send now, and schedule the next heartbeat."""
         slot, others = self._slot, peers.live(now)
         leader = min([slot, *others])
         status = status._replace(leader=-1 if peers.is_overdue(leader, now) else leader)
@@ -38,7 +47,7 @@ class Publisher:
             status = status._replace(steady=steady)
         elif status.is_steady and status.leader == leader and slot in others[leader].steady:
             steady = others[leader].steady
-        # A machine gets one more status after it has become steady, and keeps that one.
+        # A peer gets one more status after it has become steady, and keeps that one.
         quiet = set() if leader == slot else {*steady} & {*self._steady}
         if steady and steady == self._steady and now < self._refresh_at:
             quiet |= self.reached & {leader, *steady}

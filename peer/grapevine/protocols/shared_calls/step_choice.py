@@ -1,7 +1,8 @@
-"""Decides from the duration of whole steps whether the calls of a step are sharded.
+"""Decides from the duration of entire training steps whether their forward passes are sharded.
 
-The time of a single call leaves out what sharding costs elsewhere: waits in the calls around it, and the cores that further processes
-take. So those times only select among several kinds of calls, and the step decides whether any of them is sharded."""
+The duration of one pass omits what sharding costs elsewhere: waiting in the surrounding passes, and the cores that additional peers use.
+Pass timings therefore only select among call signatures, and the step time decides whether anything is sharded at all.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +13,18 @@ from typing import Final, NamedTuple
 from grapevine.protocols.shared_calls.messages import StepCost
 from grapevine.protocols.shared_calls.retries import MARGIN, Retries
 
-#: After sharding has lost, at least this many steps are replicated, so that their duration is measured.
+#: After sharding turns out slower, at least this many steps are replicated, so that their duration is measured.
 MIN_PAUSE: Final = 4
 
 
 class Verdict(NamedTuple):
-    """The decision for one kind of call.
+    """Whether to shard one call signature.
 
     Attributes:
-        is_sharded: Whether its next calls are sharded. In an experiment, this is the opposite of `pays`.
-        pays: Whether sharding is the faster way.
-        is_doubtful: Whether it can only pay if idle processes have become faster.
-        slowdown: A replicated call on the slowest peer takes this many times as long as on the fastest one.
+        is_sharded: Whether its next passes are sharded. During a retry of the slower mode, this is the opposite of `pays`.
+        pays: Whether sharding is the faster mode.
+        is_speculative: Whether sharding can only be faster if the idle peers sped up since they were last timed.
+        slowdown: The duration of a replicated pass on the slowest peer, relative to the fastest one.
     """
 
     is_sharded: bool
@@ -39,7 +40,7 @@ class StepChoice:
         self._retries = Retries(MIN_PAUSE)
 
     def decide(self, step: StepCost, kinds: Mapping[int, Verdict]) -> Mapping[int, Verdict]:
-        """Return the final verdicts for the kinds of calls in a step, given those from their own times."""
+        """Return the final decision for each call signature of a step, given the decisions from their own timings."""
         whole, sharded, retries = step.replicated_seconds, step.sharded_seconds, self._retries
         if not (kinds and whole):
             return kinds
@@ -49,7 +50,7 @@ class StepChoice:
         if not sharded:
             return kinds
         slowest = whole * max(each.slowdown for each in kinds.values())
-        # If one call is the whole model, a first loss is often only a disturbance, and much can be gained.
+        # If one pass covers the entire model, a first slowdown is often noise, and the potential speedup is large.
         credit = math.inf if len(kinds) == 1 and not retries.pays and retries.is_first_retry else step.credit
         is_sharded = retries.shares(step.num_steps, step.num_sharded, sharded, whole, slowest, 0.0, credit)
         chosen = {kind for kind, each in kinds.items() if each.pays}
