@@ -38,9 +38,9 @@ def open_connection(address: tuple[str, int], key: bytes) -> Connection:
 
 def send_at_once(connection: Connection) -> None:
     """Make the connection blocking and set TCP_NODELAY, so that Nagle's algorithm does not delay the end of a message."""
-    used = socket.socket(fileno=connection.fileno())
+    sock = socket.socket(fileno=connection.fileno())
     try:
-        used.setblocking(True)
-        used.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setblocking(True)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     finally:
-        used.detach()  # the connection stays open
+        sock.detach()  # the connection stays open

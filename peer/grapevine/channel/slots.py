@@ -18,7 +18,8 @@ def make_slots(shapes: Shapes) -> Path:
 
 def map_slots(path: Path, shapes: Shapes) -> tuple[list[Tensor], Tensor]:
     """Map the file, and return a flat view of each slot and the vector of flags."""
-    *slots, flags = map_vector(path, sum(sizes := _sizes(shapes))).split_with_sizes(sizes)
+    sizes = _sizes(shapes)
+    *slots, flags = map_vector(path, sum(sizes)).split_with_sizes(sizes)
     return slots, flags
 
 

@@ -39,9 +39,11 @@ class CallCheckpoints:
     """
 
     def __init__(self, request: ClusterRequest, seed: int, log: Log) -> None:
-        self._saver, self._seed = ScriptSaver(request), seed
-        self._log, self._writer = log, LogWriter(self._saver.folder)
-        self._events = asyncio.get_running_loop()
+        self._saver = ScriptSaver(request)
+        self._seed = seed
+        self._log = log
+        self._writer = LogWriter(self._saver.folder)
+        self._event_loop = asyncio.get_running_loop()
 
     async def resume(self, member: Member, store: Callable[[memoryview], Path]) -> None:
         """Load the newest checkpoint, if there is one.
@@ -90,7 +92,8 @@ class CallCheckpoints:
             return header
         after: Position = ()
         if newest is not None and self._can_extend(newest):
-            header, after = header._replace(parts=newest.parts), newest.frontier
+            header = header._replace(parts=newest.parts)
+            after = newest.frontier
         return self._writer.write(header, self._batches(after, saved.frontier), saved.facts, state.numpy().data)
 
     def _can_extend(self, newest: files.Header) -> bool:
@@ -99,9 +102,8 @@ class CallCheckpoints:
     def _batches(self, after: Position, last: Position) -> Iterator[list[Record]]:
         """Yield a range of the log to the writer thread. Each batch is read on the event loop, which owns the log. Raises OSError."""
         while after < last:
-            batch, after = asyncio.run_coroutine_threadsafe(self._batch(after, last), self._events).result(
-                BATCH_SECONDS
-            )
+            future = asyncio.run_coroutine_threadsafe(self._batch(after, last), self._event_loop)
+            batch, after = future.result(BATCH_SECONDS)
             yield batch
 
     async def _batch(self, after: Position, last: Position) -> tuple[list[Record], Position]:

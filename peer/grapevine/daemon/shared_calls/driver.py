@@ -77,8 +77,9 @@ class CallDriver:
         self._transport = transport
         self._neighbors = neighbors
         self._addresses = addresses
-        self._on_totals, self._changes = on_totals, changes
-        self._events = asyncio.get_running_loop()
+        self._on_totals = on_totals
+        self._changes = changes
+        self._event_loop = asyncio.get_running_loop()
         self._script: ScriptSocket | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
         self.sums = CallSums(
@@ -99,7 +100,7 @@ class CallDriver:
     async def resume(self) -> None:
         """Continue from the newest of `checkpoints`, if any. Call this before `serve`. Raises ConfigError."""
         if self.checkpoints is not None:
-            await self.checkpoints.resume(self.member, self._store)
+            await self.checkpoints.resume(self.member, self._store_state)
 
     def serve(self, script: Connection) -> None:
         """Answer the requests of the script from now on."""
@@ -111,8 +112,8 @@ class CallDriver:
         if self._is_closed:
             return
         self.sums.leave_stream()
-        self.member.leave(self._events.time())
-        self._carry_out()
+        self.member.leave(self._event_loop.time())
+        self._flush()
         self._is_closed = True
         self._neighbors.pop(self.member.slot, None)
         if self._script is not None:
@@ -128,7 +129,8 @@ class CallDriver:
 
     def parts(self) -> dict[int, float]:
         """Return each peer's fraction of the batch in the most expensive sharded forward pass."""
-        costs, teams = self.member.status.costs, self.member.plan.teams
+        costs = self.member.status.costs
+        teams = self.member.plan.teams
         kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].whole_seconds, default=None)
         return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
 
@@ -136,13 +138,13 @@ class CallDriver:
 
     def link_up(self, peer: int) -> None:
         if not self._is_closed:
-            self.member.link_up(peer, self._events.time())
-            self._carry_out()
+            self.member.link_up(peer, self._event_loop.time())
+            self._flush()
 
     def link_down(self, peer: int) -> None:
         if not self._is_closed:
-            self.member.link_down(peer, self._events.time())
-            self._carry_out()
+            self.member.link_down(peer, self._event_loop.time())
+            self._flush()
 
     def receive(self, peer: int, data: bytes) -> str:
         """Handle a message of another peer. Return "" if it is valid, otherwise what is wrong with it."""
@@ -156,8 +158,8 @@ class CallDriver:
         if not self._is_closed:
             if isinstance(message, Measure) or (isinstance(message, Probe) and not message.num_left):
                 self.member.peers.waited = waited_seconds()
-            self.member.receive(peer, message, self._events.time())
-            self._carry_out()
+            self.member.receive(peer, message, self._event_loop.time())
+            self._flush()
 
     def _on_request(self, ask: Message) -> None:
         """Handle a message from the script: map the files that it names, and pass it on to the protocol."""
@@ -170,23 +172,25 @@ class CallDriver:
         if ask.vector:
             self.sums.memory = take_bytes(ask.vector)
         if ask.saved:
-            self.state, self._saved_at = take_bytes(ask.saved), self._events.time()
+            self.state = take_bytes(ask.saved)
+            self._saved_at = self._event_loop.time()
         if ask.totals is not None:
             before, self.totals = self.totals, ask.totals
             self._on_totals(before, ask.totals)
         self.sums.forget_before(ask.position)
         if self.checkpoints is not None and ask.until == "end" and not self.member.status.has_ended:
             self.member.request_state()
-        self.member.ask(ask, self._events.time())
-        self._carry_out()
+        self.member.ask(ask, self._event_loop.time())
+        self._flush()
 
     def _tick(self) -> None:
         """Refresh the round-trip times, free an expired state, and run the timers of checkpoints and the protocol."""
-        now, peers = self._events.time(), self.member.peers
+        now = self._event_loop.time()
+        peers = self.member.peers
         self._timer = None
         peers.local = set(self._neighbors)
         leader = peers.leader(now)
-        self._changes.see_leader(leader, self.totals.steps)
+        self._changes.report_leader(leader, self.totals.steps)
         delay = getattr(self._transport.traffic().get(leader), "round_trip_seconds", math.nan)
         if not math.isnan(delay) and delay not in self._delays:
             self._delays.append(delay)
@@ -197,31 +201,34 @@ class CallDriver:
         if self.checkpoints is not None:
             self.checkpoints.tick(self.member, now)
         self.member.tick(now)
-        self._carry_out()
+        self._flush()
 
     # actions
 
-    def _carry_out(self) -> None:
+    def _flush(self) -> None:
         """Send the protocol's pending messages, execute its actions, and schedule the next tick."""
         member = self.member
-        messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
-        encoded: dict[int, bytes] = {}
+        messages, member.outbox = member.outbox, []
+        actions, member.actions = member.actions, []
+        encoded: dict[int, bytes] = {}  # a broadcast is encoded only once
         for peer, message in messages:
             if (neighbor := self._neighbors.get(peer)) is not None:
-                self._events.call_soon(neighbor._receive, member.slot, message)
+                self._event_loop.call_soon(neighbor._receive, member.slot, message)
             else:
-                self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
+                if id(message) not in encoded:
+                    encoded[id(message)] = encode(message)
+                self._transport.send(peer, encoded[id(message)])
         for action in actions:
-            self._act(action)
-        self._events.call_soon(member.trim)  # after the neighbors have answered their scripts
-        self._changes.see_plan(member.plan, member.status.costs, self.totals.steps)
+            self._execute(action)
+        self._event_loop.call_soon(member.trim)  # after the neighbors have answered their scripts
+        self._changes.report_plan(member.plan, member.status.costs, self.totals.steps)
         if self._timer is None or member.next_at < self._due_at:
             if self._timer is not None:
                 self._timer.cancel()
             self._due_at = member.next_at
-            self._timer = self._events.call_later(max(member.next_at - self._events.time(), 0.001), self._tick)
+            self._timer = self._event_loop.call_later(max(member.next_at - self._event_loop.time(), 0.001), self._tick)
 
-    def _act(self, action: Action) -> None:
+    def _execute(self, action: Action) -> None:
         """Execute one action of the protocol, in the background if it could block."""
         match action:
             case Reduce(_, close, route, can_take_part=False):
@@ -258,8 +265,8 @@ class CallDriver:
         except Exception:  # the script then computes the result itself
             log.exception("peer %d can't all-reduce a vector", self.member.slot)
         self.member.peers.num_transfers -= 1
-        self.member.reduced(reduce.position, self._events.time())
-        self._carry_out()
+        self.member.reduced(reduce.position, self._event_loop.time())
+        self._flush()
 
     async def _download(self, download: Download) -> None:
         """Download another peer's training state to a file, and notify the protocol even if that failed."""
@@ -270,15 +277,15 @@ class CallDriver:
             else:
                 async with self._transport.donor(self._addresses[download.donor], download.donor) as donor:
                     content = memoryview(await donor.complete_snapshot(2 * download.num_bytes, of_script=True))
-            file = str(await asyncio.to_thread(self._store, content))
+            file = str(await asyncio.to_thread(self._store_state, content))
         except (PeerUnreachable, OSError, KeyError) as error:
             log.warning("peer %d can't copy the state of peer %d: %s", self.member.slot, download.donor, error)
         except Exception:  # the script, and perhaps all others, wait for the end of this copy
             log.exception("peer %d can't copy the state of peer %d", self.member.slot, download.donor)
-        self.member.downloaded(file, self._events.time())
-        self._carry_out()
+        self.member.downloaded(file, self._event_loop.time())
+        self._flush()
 
-    def _store(self, content: memoryview) -> Path:
+    def _store_state(self, content: memoryview) -> Path:
         """Write a training state to a temporary file for the script, and delete all but the two newest of these files."""
         path = make_file(content.nbytes)
         for old in self._files[:-1]:  # left over if the script sent another request instead of loading it

@@ -75,7 +75,9 @@ class LogStore:
 
     def append(self, records: Sequence[Record]) -> None:
         """Add records and drop expired large values, in one transaction. Raises OSError, also if the disk is almost full."""
-        stops, entries, large = self._stops.copy(), [], []
+        stops = self._stops.copy()
+        entries = []
+        large = []
         for key, seconds, gap, tier, brief, full in records:
             if full:
                 stops[tier] += len(full)
@@ -84,7 +86,8 @@ class LogStore:
             entries.append((bytearray(key), seconds, gap, tier, stops[tier] if full else 0, bytearray(brief)))
         expired = [(tier, stop - self._window_bytes) for tier, stop in stops.items()]
         try:
-            if (disk := shutil.disk_usage(self._folder)).free < min(RESERVE_BYTES, disk.total // 10):
+            disk = shutil.disk_usage(self._folder)
+            if disk.free < min(RESERVE_BYTES, disk.total // 10):
                 raise OSError(errno.ENOSPC, "the disk is almost full")
             with self._database as database:
                 database.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", entries)
@@ -92,7 +95,8 @@ class LogStore:
                 database.executemany("DELETE FROM large WHERE tier = ? AND stop <= ?", expired)
         except (OSError, sqlite3.Error) as error:
             raise self._failure(error) from None
-        self.end, self._stops = records[-1].key, stops
+        self.end = records[-1].key
+        self._stops = stops
 
     def records(self, first: bytes, last: bytes) -> Iterator[Record]:
         return map(Record._make, self._select(RECORDS, first, last))

@@ -20,49 +20,59 @@ class PlanEvents:
     """Emits a log event, and a span if tracing is on, when a peer gets a new leader or plan."""
 
     def __init__(self, slot: int, spans: PeerSpans | None) -> None:
-        self._slot, self._spans = slot, spans
+        self._slot = slot
+        self._spans = spans
         self._leader: int | None = None
         self._plan = Plan()
         self._obstacles: set[str] = set()  # the bottlenecks reported since the shards last changed
 
-    def see_leader(self, leader: int, step: int) -> None:
+    def report_leader(self, leader: int, step: int) -> None:
         """Report the leader if it changed."""
         if leader != self._leader:
-            self._leader, fields = leader, {"member": self._slot, "leader": leader, "round": step}
+            self._leader = leader
+            fields = {"member": self._slot, "leader": leader, "round": step}
             log.info(
                 "peer %d, step %d: peer %d is the leader", self._slot, step, leader, extra=event("leader", **fields)
             )
             if self._spans is not None:
                 self._spans.change("leader", fields)
 
-    def see_plan(self, plan: Plan, costs: Mapping[int, Cost], step: int) -> None:
+    def report_plan(self, plan: Plan, costs: Mapping[int, Cost], step: int) -> None:
         """Report the plan if its shards changed, or if it has a bottleneck that was not reported yet."""
         before, self._plan = self._plan, plan
-        if plan is not before and (plan.teams != before.teams or {*plan.obstacles.values()} - self._obstacles):
-            self._obstacles = {*plan.obstacles.values(), *(self._obstacles if plan.teams == before.teams else ())}
-            text = _describe(plan, costs)
-            fields: dict[str, int | str] = {"member": self._slot, "plan": text, "round": step}
-            log.info("peer %d, step %d: new plan: %s", self._slot, step, text, extra=event("plan", **fields))
-            if self._spans is not None:
-                self._spans.change("plan", fields)
+        if plan is before:
+            return
+        obstacles: set[str] = {*plan.obstacles.values()}
+        if plan.teams != before.teams:
+            self._obstacles = obstacles
+        elif obstacles - self._obstacles:
+            self._obstacles |= obstacles
+        else:
+            return
+        text = _describe(plan, costs)
+        fields: dict[str, int | str] = {"member": self._slot, "plan": text, "round": step}
+        log.info("peer %d, step %d: new plan: %s", self._slot, step, text, extra=event("plan", **fields))
+        if self._spans is not None:
+            self._spans.change("plan", fields)
 
 
 def _describe(plan: Plan, costs: Mapping[int, Cost]) -> str:
     """Describe how each call signature is sharded, or why it is replicated."""
-    ways = dict.fromkeys(costs, "replicated (still being timed, or peers are not ready)")
-    ways |= {kind: f"replicated ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
+    modes = dict.fromkeys(costs, "replicated (still being timed, or peers are not ready)")
+    modes |= {kind: f"replicated ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
     for kind, team in plan.teams.items():
-        ways[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
+        modes[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
     return (
-        "; ".join(f"{_name(costs.get(kind))}: {ways[kind]}" for kind in sorted(ways))
+        "; ".join(f"{_describe_signature(costs.get(kind))}: {modes[kind]}" for kind in sorted(modes))
         or "all forward passes are replicated"
     )
 
 
-def _name(cost: Cost | None) -> str:
+def _describe_signature(cost: Cost | None) -> str:
     """Describe a call signature by its module, batch size and measured times."""
     if cost is None:
         return "other forward passes"
     times = {"replicated": cost.whole_seconds, "sharded": cost.shared_seconds}
-    measured = "".join(f", {1000 * seconds:.0f} ms {way}" for way, seconds in times.items() if seconds)
-    return f"{cost.label}, {'training passes' if cost.gradient_bytes else 'forward passes'} of {cost.rows} samples{measured}"
+    measured = "".join(f", {1000 * seconds:.0f} ms {mode}" for mode, seconds in times.items() if seconds)
+    passes = "training passes" if cost.gradient_bytes else "forward passes"
+    return f"{cost.label}, {passes} of {cost.rows} samples{measured}"

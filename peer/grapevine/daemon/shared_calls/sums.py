@@ -22,7 +22,7 @@ from grapevine.allreduce.decision import Close
 from grapevine.allreduce.host_sum import DECISION_SECONDS, INLINE, HostSum, SumFailed
 from grapevine.allreduce.vector_sum import MIN_LATE_SECONDS, VectorSum, time_limit
 from grapevine.protocols.shared_calls.messages import FAILED, Position, Progress, Route
-from grapevine.protocols.shared_calls.routes import between_gates, role_of, senders_of
+from grapevine.protocols.shared_calls.routes import between_node_leaders, role_of, senders_of
 from grapevine.transport.base import ExchangeKey, Transport
 
 #: The limit for buffered results, although one result is always kept. A script that misses a result copies another peer's state.
@@ -58,16 +58,20 @@ class CallSums:
         writer: Executor,
         report: Callable[[Progress], object],
     ) -> None:
-        self.memory, self.dtype = torch.zeros(0, dtype=torch.uint8), torch.float32
-        self._slot, self._transport, self._neighbors = slot, transport, neighbors
-        self._writer, self._report = writer, report
+        self.memory = torch.zeros(0, dtype=torch.uint8)
+        self.dtype = torch.float32
+        self._slot = slot
+        self._transport = transport
+        self._neighbors = neighbors
+        self._writer = writer
+        self._report = report
         self._remote = VectorSum(slot, transport)
         self._lock = asyncio.Lock()  # a node leader's all-reduces use the same buffer
-        self._owners: set[int] = set()  # the contributors to the last all-reduce
+        self._contributors: set[int] = set()  # the contributors to the last all-reduce
         self._sums: dict[int, HostSum] = {}  # the all-reduces that this peer leads, by serial number
         self._stream: HostSum | None = None  # the all-reduce to which the script is streaming
         self._delivery: Future[object] | None = None  # the last write that was submitted to the thread
-        self._kept: dict[Position, tuple[Tensor, int]] = {}  # buffered results; the sum is tensor * factor
+        self._buffered: dict[Position, tuple[Tensor, int]] = {}  # buffered results; the sum is tensor * factor
         self._total = torch.zeros(0)
 
     @property
@@ -78,7 +82,8 @@ class CallSums:
 
     def join(self, close: Close, route: Route) -> HostSum | None:
         """Begin an all-reduce. Return the argument for `add_up`, or None if the daemon has nothing to do or can't take part."""
-        role, size = role_of(self._slot, route, close), close.size[0]
+        role = role_of(self._slot, route, close)
+        size = close.size[0]
         if role == "group":
             return None
         if self._stream is not None and self._stream.lacks(self._slot):  # the others have gone on without it
@@ -97,23 +102,28 @@ class CallSums:
 
     async def add_up(self, host: HostSum, position: Position, close: Close, route: Route) -> None:
         """Run an all-reduce to its end, and buffer the result unless it was streamed. After a failure, there is no result."""
-        role, size = role_of(self._slot, route, close), close.size[0]
+        role = role_of(self._slot, route, close)
+        size = close.size[0]
         try:
             if route.gates[self._slot] == self._slot:
-                await self._lead(host, close, route)
+                await self._run_as_node_leader(host, close, route)
             result = await asyncio.shield(host.result)
         finally:
             if role or self._slot in (*host.senders, route.gates[self._slot]):
                 host.fail()
-        kept_bytes = sum(kept.nbytes for kept, _ in self._kept.values())
-        gate = self._neighbors().get(route.gates[self._slot])
-        is_valid = gate is None or gate._sums.get(close.step) is host  # otherwise the next sum has its memory
-        if result is not None and is_valid and not role and (not kept_bytes or kept_bytes + 4 * size <= MAX_KEPT_BYTES):
-            self._kept[position] = result
+        buffered_bytes = sum(buffered.nbytes for buffered, _ in self._buffered.values())
+        node_leader = self._neighbors().get(route.gates[self._slot])
+        is_valid = (
+            node_leader is None or node_leader._sums.get(close.step) is host
+        )  # otherwise its buffer was already reused
+        has_room = not buffered_bytes or buffered_bytes + 4 * size <= MAX_KEPT_BYTES
+        if result is not None and is_valid and not role and has_room:
+            self._buffered[position] = result
 
     def _join_stream(self, host: HostSum, size: int, *, has_vector: bool) -> None:
         """Subscribe the script to the end of a streamed all-reduce and, with `has_vector`, to each range of the result."""
-        self._stream, vector = host, self._vector
+        self._stream = host
+        vector = self._vector
 
         def deliver(total: Tensor, part: slice, factor: int) -> None:
             _write(total[part], factor, vector[part])
@@ -122,7 +132,9 @@ class CallSums:
 
         def listen(total: Tensor, part: slice, factor: int) -> None:
             if self._stream is host:
-                self._in_order(len(host.listeners) * (part.stop - part.start), partial(deliver, total, part, factor))
+                self._write_in_order(
+                    len(host.listeners) * (part.stop - part.start), partial(deliver, total, part, factor)
+                )
 
         def end(result: asyncio.Future[tuple[Tensor, int] | None]) -> None:
             if self._stream is host:
@@ -130,12 +142,13 @@ class CallSums:
                 if result.result() is None:  # the script must get its role first
                     self._writer.submit(self._report, Progress(FAILED))
                 else:
-                    self._in_order(0, partial(self._report, Progress(size)))
+                    self._write_in_order(0, partial(self._report, Progress(size)))
 
-        host.listeners += [listen] if has_vector else []
+        if has_vector:
+            host.listeners.append(listen)
         host.result.add_done_callback(end)
 
-    def _in_order(self, num_elements: int, work: Callable[[], object]) -> None:
+    def _write_in_order(self, num_elements: int, work: Callable[[], object]) -> None:
         """Run a write to the script after all earlier ones: inline if it is small and none is pending, otherwise on the thread."""
         if num_elements <= INLINE and (self._delivery is None or self._delivery.done()):
             work()
@@ -164,34 +177,38 @@ class CallSums:
 
     def _host_sum(self, close: Close, route: Route) -> HostSum | None:
         """Return this host's local reduction for an all-reduce, creating it if needed. Return None if the node leader left."""
-        if (gate := self._neighbors().get(route.gates[self._slot])) is None:
+        if (node_leader := self._neighbors().get(route.gates[self._slot])) is None:
             return None
-        if close.step not in gate._sums:
+        if close.step not in node_leader._sums:
             grace = max(close.grace, MIN_LATE_SECONDS) if route.is_streamed else DECISION_SECONDS
-            gate._sums[close.step] = host = HostSum(senders_of(gate._slot, route, close), close.size[0], grace)
-            host.on_failure = lambda: gate._transport.advance(ExchangeKey(close.step + 2, 0))
-            if len(gate._sums) > MAX_SUMS:
-                del gate._sums[next(iter(gate._sums))]
-        return gate._sums[close.step]
+            node_leader._sums[close.step] = host = HostSum(
+                senders_of(node_leader._slot, route, close), close.size[0], grace
+            )
+            host.on_failure = lambda: node_leader._transport.advance(ExchangeKey(close.step + 2, 0))
+            if len(node_leader._sums) > MAX_SUMS:
+                del node_leader._sums[next(iter(node_leader._sums))]
+        return node_leader._sums[close.step]
 
     # on the node leader
 
-    async def _lead(self, host: HostSum, close: Close, route: Route) -> None:
+    async def _run_as_node_leader(self, host: HostSum, close: Close, route: Route) -> None:
         """Reduce the vectors of this host, all-reduce them with any other hosts, and publish the result to the local peers."""
-        size, between = close.size[0], between_gates(route, close)
+        size = close.size[0]
+        between = between_node_leaders(route, close)
         host.begin(time_limit(4 * size) + 10 * close.grace)
         if self._lock.locked():
             # An earlier all-reduce may have failed elsewhere, or be waiting for a dropped peer. Don't wait for its long timeout.
-            seconds = OVERTAKEN_SECONDS + close.grace if self._owners <= {*close.owners} else 0.0
+            seconds = OVERTAKEN_SECONDS + close.grace if self._contributors <= {*close.owners} else 0.0
             asyncio.get_running_loop().call_later(seconds, self._transport.advance, ExchangeKey(close.step + 1, 0))
         async with self._lock:
-            self._owners = {*close.owners}
-            await self._free_memory()
+            self._contributors = {*close.owners}
+            await self._recycle_buffer()
             try:
                 if len(between.weights) + len(between.receivers) > 1:
-                    await self._add_between_hosts(host, between)
+                    await self._all_reduce_between_hosts(host, between)
                     return
-                total, start = self._memory_for(size), 0
+                total = self._memory_for(size)
+                start = 0
                 while start < size:
                     _, stop = await host.add_up(start + 1, total, min(start + MAX_RANGE, size))
                     host.publish(total, slice(start, stop), 1)
@@ -200,20 +217,20 @@ class CallSums:
             except SumFailed:
                 host.fail()
 
-    async def _add_between_hosts(self, host: HostSum, between: Close) -> None:
+    async def _all_reduce_between_hosts(self, host: HostSum, between: Close) -> None:
         """Stream this host's sum into the all-reduce between hosts. Raises SumFailed."""
         total = self._memory_for(between.size[0]) if len(host.senders) > 1 else None
         factor = len(between.owners)
 
-        async def own(stop: int) -> Tensor:
+        async def local_sum(stop: int) -> Tensor:
             return (await host.add_up(stop, total))[0]
 
-        mean, _ = await self._remote.stream(between, own, lambda mean, part: host.publish(mean, part, factor))
+        mean, _ = await self._remote.stream(between, local_sum, lambda mean, part: host.publish(mean, part, factor))
         if mean is None:
             raise SumFailed
         host.end((mean, factor))
 
-    async def _free_memory(self) -> None:
+    async def _recycle_buffer(self) -> None:
         """Prepare the result buffer for reuse, which is faster than new memory. Replace it if a script still needs its contents."""
         await asyncio.sleep(0)  # lets the tasks that wait for the last result buffer it first
         neighbors = list(self._neighbors().values())
@@ -221,7 +238,7 @@ class CallSums:
             if delivery is not None and not delivery.done():
                 await asyncio.wait([asyncio.wrap_future(delivery)])
         self._sums = {number: each for number, each in self._sums.items() if not each.result.done()}
-        if any(each._kept for each in neighbors):
+        if any(each._buffered for each in neighbors):
             self._total = torch.zeros(0)
             self._remote.release()
 
@@ -234,19 +251,19 @@ class CallSums:
 
     def has(self, position: Position) -> bool:
         """Return whether a result for this position is buffered and fits into the script's vector."""
-        return position in self._kept and len(self._kept[position][0]) <= len(self._vector)
+        return position in self._buffered and len(self._buffered[position][0]) <= len(self._vector)
 
     def deliver(self, position: Position, reply: Callable[[], object], *, is_short: bool) -> None:
         """Write a buffered result to the waiting script's vector, and then call `reply`. With `is_short`, the reply can't block."""
-        total, factor = self._kept[position]
-        self._in_order(len(total), partial(_write, total, factor, self._vector[: len(total)]))
+        total, factor = self._buffered[position]
+        self._write_in_order(len(total), partial(_write, total, factor, self._vector[: len(total)]))
         if is_short:
-            self._in_order(0, reply)
+            self._write_in_order(0, reply)
         else:
             self._writer.submit(reply)
 
     def forget_before(self, position: Position) -> None:
-        self._kept = {at: kept for at, kept in self._kept.items() if at >= position}
+        self._buffered = {at: buffered for at, buffered in self._buffered.items() if at >= position}
 
 
 def _write(total: Tensor, factor: int, vector: Tensor) -> None:

@@ -24,45 +24,46 @@ class Agreement:
     """
 
     def __init__(self) -> None:
-        self._kinds: set[int] = set()  # the call signatures that all peers are known to shard
-        self._whole: deque[Whole] = deque(maxlen=NUM_KEPT)
+        self._agreed_signatures: set[int] = set()  # the call signatures that all peers are known to shard
+        self._decisions: deque[Whole] = deque(maxlen=NUM_KEPT)
 
     def keep(self, kinds: Collection[int]) -> None:
         """Forget the agreements for all call signatures except these, which the new plan still shards."""
-        self._kinds.intersection_update(kinds)
+        self._agreed_signatures.intersection_update(kinds)
 
     def veto(self, received: Mapping[int, Shards], statuses: Mapping[int, Status]) -> Whole | None:
         """Return a decision to replicate if a peer can't shard the forward pass or is already past it."""
-        if (call := _call(received)) is None:
+        if (call := _forward_pass_report(received)) is None:
             return None
-        if (earlier := next((each for each in self._whole if each.position == call.position), None)) is not None:
-            return earlier
+        for earlier in self._decisions:
+            if earlier.position == call.position:
+                return earlier
         obstacles = [each.obstacle for each in received.values() if not each.division]
         if obstacles or any(each.position > call.position for each in _absent(received, statuses).values()):
-            return self._decide(Whole(call.position, max(obstacles, default="")))
+            return self._remember(Whole(call.position, max(obstacles, default="")))
         return None
 
     def awaited(self, received: Mapping[int, Shards], statuses: Mapping[int, Status]) -> set[int]:
         """Return the peers to wait for, because they may not have the plan for this forward pass yet."""
-        if (call := _call(received)) is None or call.kind in self._kinds:
+        if (call := _forward_pass_report(received)) is None or call.kind in self._agreed_signatures:
             return set()
         return {slot for slot, each in _absent(received, statuses).items() if each.is_near and each.position > START}
 
     def conclude(self, received: Mapping[int, Shards], statuses: Mapping[int, Status], plan: Plan) -> Whole | None:
         """Stop waiting. Return a decision to replicate if an absent peer may follow a newer plan that does not shard this pass."""
-        if (call := _call(received)) is None:
+        if (call := _forward_pass_report(received)) is None:
             return None
         if call.kind in plan.teams:
-            self._kinds.add(call.kind)
+            self._agreed_signatures.add(call.kind)
             return None
-        return self._decide(Whole(call.position)) if _absent(received, statuses) else None
+        return self._remember(Whole(call.position)) if _absent(received, statuses) else None
 
-    def _decide(self, whole: Whole) -> Whole:
-        self._whole.append(whole)
-        return whole
+    def _remember(self, decision: Whole) -> Whole:
+        self._decisions.append(decision)
+        return decision
 
 
-def _call(received: Mapping[int, Shards]) -> Shards | None:
+def _forward_pass_report(received: Mapping[int, Shards]) -> Shards | None:
     """Return one of the reports if they are for a forward pass; None for an all-reduce or the start barrier."""
     first = next(iter(received.values()))
     return None if first.size or first.position == START else first

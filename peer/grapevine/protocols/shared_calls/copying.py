@@ -14,6 +14,7 @@ from grapevine.protocols.shared_calls.messages import Ask, Offer, Position, Stat
 
 #: The backoff between two transfers doubles from the minimum to the maximum.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 300.0
+#: The backoff is also at least this multiple of the last transfer's duration.
 COPY_COST: Final = 10.0
 #: The cluster waits for a peer that downloads a larger state, because that peer could not buffer the all-reduce results meanwhile.
 HOLD_BYTES: Final = 1 << 26
@@ -45,34 +46,41 @@ class Copying:
         self.holds_until = -math.inf
         self.stored: tuple[Position, str] | None = None
         self._began_at = self._next_at = -math.inf
-        self._pause = 0.0
-        self._was_in_vain = False  # the script computed no shard since the last transfer
-        self._refusing: set[int] = set()
-        self._seen: tuple[Position, float] = (), 0.0  # where the script of the donor is, and since when
+        self._backoff_seconds = 0.0
+        self._failed_to_catch_up = False  # the script computed no shard since the last transfer
+        self._excluded_donors: set[int] = set()
+        self._donor_position: Position = ()
+        self._donor_moved_at = 0.0
 
     @property
     def is_busy(self) -> bool:
         """Whether a state is requested, on its way, or not loaded yet."""
         return self.donor is not None or self.has_state
 
-    def see(self, ask: Ask) -> None:
+    def on_request(self, ask: Ask) -> None:
         """Track the script's progress, and provide the checkpoint's state once the script starts to fast-forward."""
         if self.stored is not None:
             position, file = self.stored
             if file and not ask.is_exact and not self.is_busy:
-                self.file, self.has_state, self.state_at, self.stored = file, True, position, (position, "")
+                self.file = file
+                self.has_state = True
+                self.state_at = position
+                self.stored = (position, "")
             if ask.position > position or ask.loaded:
                 self.stored = None
-        self.has_state &= not ask.is_exact and ask.position <= self.state_at
+        if ask.is_exact or ask.position > self.state_at:
+            self.has_state = False
 
-    def helpers(self, others: Mapping[int, Status]) -> list[Status]:
+    def potential_donors(self, others: Mapping[int, Status]) -> list[Status]:
         """Return the peers that can send a state now, or after their own fast-forward to a checkpoint."""
         donors = self.donors(others)
         return [each for slot, each in others.items() if slot in donors or (each.is_resuming and not each.has_ended)]
 
     def donors(self, others: Mapping[int, Status]) -> dict[int, Status]:
         """Return the peers that can send a state."""
-        return {slot: status for slot, status in others.items() if status.is_exact and slot not in self._refusing}
+        return {
+            slot: status for slot, status in others.items() if status.is_exact and slot not in self._excluded_donors
+        }
 
     def begin(self, others: Mapping[int, Status], is_at_head: bool, now: float) -> int | None:
         """Start a transfer if one is due, and return its donor.
@@ -82,74 +90,92 @@ class Copying:
         """
         donors = self.donors(others)
         running = {slot: status for slot, status in donors.items() if not status.has_ended}
-        if self.is_busy or self.stored or not donors or (running and not (is_at_head and now >= self._next_at)):
+        if self.is_busy or self.stored or not donors:
+            return None
+        is_due = is_at_head and now >= self._next_at
+        if running and not is_due:
             return None
         donors = running or donors
         self.donor = max(donors, key=lambda slot: (donors[slot].stepped, donors[slot].is_secondary, -slot))
-        self._began_at, self._seen = now, (donors[self.donor].position, now)
+        self._began_at = now
+        self._donor_position = donors[self.donor].position
+        self._donor_moved_at = now
         return self.donor
 
-    def accept(self, machine: int, offer: Offer, now: float, *, is_small: bool = False) -> bool:
+    def accept(self, peer: int, offer: Offer, now: float, *, is_low_on_memory: bool = False) -> bool:
         """Handle a donor's offer, and return whether to download the state.
 
         With `is_low_on_memory`, this peer can't catch up by computing full batches, so the cluster must wait for it.
         """
-        if machine != self.donor or self.offer is not None:
+        if peer != self.donor or self.offer is not None:
             return False
         if not offer.num_bytes:
-            self._refusing.add(machine)
+            self._excluded_donors.add(peer)
             self.donor = None
             return False
-        self.offer, self.state_at = offer, offer.position
-        if offer.num_bytes > HOLD_BYTES or self._was_in_vain or is_small:
+        self.offer = offer
+        self.state_at = offer.position
+        if offer.num_bytes > HOLD_BYTES or self._failed_to_catch_up or is_low_on_memory:
             self.holds_until = math.inf
         return True
 
     def end(self, file: str, now: float) -> None:
         """Finish a transfer and start the backoff. `file` is the path of the state, or empty if the download failed."""
-        self.file, self.has_state, self._was_in_vain = file, bool(file), bool(file)
+        self.file = file
+        self.has_state = bool(file)
+        self._failed_to_catch_up = bool(file)
         if self.donor is not None and self.offer is not None and self.offer.is_final:
-            self._refusing.add(self.donor)  # it has no other state
+            self._excluded_donors.add(self.donor)  # it has no other state
         if not file:
             self.offer = None
-        self.donor, self.holds_until = None, min(self.holds_until, now + HOLD_SECONDS if file else now)
-        self._pause = min(max(2 * self._pause, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
-        self._next_at = now + max(self._pause, COPY_COST * (now - self._began_at) if file else 0.0)
+        self.donor = None
+        self.holds_until = min(self.holds_until, now + HOLD_SECONDS if file else now)
+        self._backoff_seconds = min(max(2 * self._backoff_seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
+        self._next_at = now + max(self._backoff_seconds, COPY_COST * (now - self._began_at) if file else 0.0)
 
-    def watch(self, others: Mapping[int, Status], now: float) -> None:
+    def check_donor(self, others: Mapping[int, Status], now: float) -> None:
         """Cancel an unanswered request if the donor is unresponsive, behind or stuck. A running download is left alone."""
         if self.donor is None or self.offer is not None:
             return
         donors = self.donors(others)
-        if (status := donors.get(self.donor)) is not None and status.position != self._seen[0]:
-            self._seen = status.position, now
-        is_stuck = status is not None and not status.has_ended and now > self._seen[1] + STUCK_SECONDS
-        if status is None or (is_stuck and any(each.stepped > status.stepped for each in donors.values())):
+        status = donors.get(self.donor)
+        if status is None:
+            self.donor = None
+            return
+        if status.position != self._donor_position:
+            self._donor_position = status.position
+            self._donor_moved_at = now
+        is_stuck = not status.has_ended and now > self._donor_moved_at + STUCK_SECONDS
+        if is_stuck and any(each.stepped > status.stepped for each in donors.values()):
             self.donor = None
 
-    def forget(self, machine: int) -> None:
+    def forget(self, peer: int) -> None:
         """Forget a disconnected peer, because its id can be reused."""
-        self._refusing.discard(machine)
+        self._excluded_donors.discard(peer)
 
     def released(self, own: Status, others: Mapping[int, Status]) -> tuple[int, ...]:
         """Return the finished peers that may exit, because this peer needs neither their log nor their state."""
         donors = self.donors(others)
         can_do_without = own.has_ended or any(not each.has_ended for each in donors.values())
         needs_state = not (own.is_exact or self.has_state)
-        return tuple(
-            slot
-            for slot, other in others.items()
-            if other.has_ended
-            and (can_do_without or (own.frontier >= other.frontier and not (needs_state and slot in donors)))
-        )
+
+        def is_needed(slot: int) -> bool:
+            has_longer_log = others[slot].frontier > own.frontier
+            return not can_do_without and (has_longer_log or (needs_state and slot in donors))
+
+        return tuple(slot for slot, other in others.items() if other.has_ended and not is_needed(slot))
 
     def take(self) -> tuple[Offer | None, str]:
         """Return the offer and the path of the downloaded state, once. Otherwise return (None, "")."""
         if not self.file:
             return None, ""
-        taken, self.offer, self.file = (self.offer, self.file), None, ""
+        taken = (self.offer, self.file)
+        self.offer = None
+        self.file = ""
         return taken
 
-    def take_part(self) -> None:
+    def on_caught_up(self) -> None:
         """Reset the backoff and stop holding up the cluster, because the script computes shards again."""
-        self.holds_until, self._was_in_vain, self._pause = -math.inf, False, 0.0
+        self.holds_until = -math.inf
+        self._failed_to_catch_up = False
+        self._backoff_seconds = 0.0

@@ -40,13 +40,13 @@ class Exchange:
         self.faulty: set[int] = set()
         self.opened_at = now
         self.was_delayed = False
-        self._usual = usual
+        self._usual_seconds = usual
         self._first_at: float | None = None  # when the first computed shard arrived
         self._reference: Shards | None = None  # a report that represents the majority
         self._assigned: dict[int, int] = {}  # the peer that must compute each shard
         self._due_at: dict[int, float] = {}  # the deadlines of pending `Compute` requests
-        self._doubted: int | None = None  # the only peer with a non-finite shard
-        self._extras: dict[int, float] = {}
+        self._suspect: int | None = None  # the only peer with a non-finite shard
+        self._extra_seconds: dict[int, float] = {}
 
     @property
     def seconds(self) -> float:
@@ -58,33 +58,33 @@ class Exchange:
         return any(each.is_streamed for each in self.received.values())
 
     @property
-    def has_dissent(self) -> bool:
+    def has_divergence(self) -> bool:
         """Whether a peer's weights or training inputs differ from the majority's. Evaluation inputs are ignored."""
         reference = self._reference
         assert reference is not None
         is_training = reference.size or reference.position[1:2] == (0,)
-        marks = (each.fingerprint for each in self.received.values() if each.name == reference.name)
-        causes = set(map(reference.fingerprint.difference, marks))
+        fingerprints = (each.fingerprint for each in self.received.values() if each.name == reference.name)
+        causes = set(map(reference.fingerprint.difference, fingerprints))
         return "weights" in causes or bool(is_training and "inputs" in causes)
 
-    def add(self, machine: int, shards: Shards, now: float) -> None:
+    def add(self, peer: int, shards: Shards, now: float) -> None:
         """Record a peer's report."""
-        self.received[machine] = shards
-        self._due_at.pop(machine, None)
+        self.received[peer] = shards
+        self._due_at.pop(peer, None)
         if shards.shards and self._first_at is None:
             self._first_at = now
 
-    def deadline(self, machine: int, extra: float) -> float:
+    def deadline(self, peer: int, extra: float) -> float:
         """Return the time at which a peer counts as late.
 
         `extra` extends the deadline, in seconds. The largest value so far applies, so the extension does not shrink while the peer catches
         up.
         """
-        extra = self._extras[machine] = max(extra, self._extras.get(machine, 0.0))
-        if machine in self._due_at:
-            return self._due_at[machine]
+        extra = self._extra_seconds[peer] = max(extra, self._extra_seconds.get(peer, 0.0))
+        if peer in self._due_at:
+            return self._due_at[peer]
         if self._first_at is None:
-            return self.opened_at + IDLE_FACTOR * self._usual + IDLE_SECONDS + extra
+            return self.opened_at + IDLE_FACTOR * self._usual_seconds + IDLE_SECONDS + extra
         return self._first_at + max(GRACE * self.seconds, MIN_GRACE_SECONDS) + extra
 
     def awaited(self) -> set[int]:
@@ -93,11 +93,11 @@ class Exchange:
             return set(self._due_at)
         return {owner for each in self.received.values() for owner in each.division} - self.received.keys()
 
-    def give_up(self, machine: int) -> None:
+    def give_up(self, peer: int) -> None:
         """Mark a peer as late, and stop waiting for it."""
-        self.late.add(machine)
-        if self._due_at.pop(machine, None) is not None:
-            del self.received[machine]
+        self.late.add(peer)
+        if self._due_at.pop(peer, None) is not None:
+            del self.received[peer]
 
     def assign(self, statuses: Mapping[int, Status], now: float) -> Iterator[tuple[int, Compute]]:
         """Assign the missing shards to peers that agree with the majority, and yield (peer, request) pairs.
@@ -105,51 +105,55 @@ class Exchange:
         Call this only when `awaited` is empty.
         """
         reference = self._reference = self._reference or self._majority(statuses)
-        able = [machine for machine, each in self.received.items() if _agree(each, reference)]
-        self._doubt(able)
-        able = [machine for machine in able if machine != self._doubted] or able
-        if not able:  # all of the majority are lost
+        eligible = [peer for peer, each in self.received.items() if _agree(each, reference)]
+        self._find_suspect(eligible)
+        eligible = [peer for peer in eligible if peer != self._suspect] or eligible
+        if not eligible:  # all of the majority are lost
             self._reference = None
             if self.received:
                 yield from self.assign(statuses, now)
             return
         division = reference.division
         self._assigned = {
-            shard: machine
-            for machine in sorted(able, key=lambda machine: len(self.received[machine].shards))
-            if self.received[machine].division == division
-            for shard in self.received[machine].shards
+            shard: peer
+            for peer in sorted(eligible, key=lambda peer: len(self.received[peer].shards))
+            if self.received[peer].division == division
+            for shard in self.received[peer].shards
         }
         if reference.size:  # a peer sends the sum of its shards, which can only be used entirely
             self._drop_overlapping()
         for shard in sorted(division.keys() - self._assigned.keys(), key=division.__getitem__, reverse=True):
-            self._assigned[shard] = min(able, key=lambda machine: self._rank(machine, shard, division))
-        for machine in able:
-            shards, has = self._shards_of(machine), self.received[machine]
-            is_done = has.division == division and set(shards) <= set(has.shards)
-            is_done &= not reference.size or len(shards) == len(has.shards)
+            self._assigned[shard] = min(eligible, key=lambda peer: self._rank(peer, shard, division))
+        for peer in eligible:
+            shards = self._shards_of(peer)
+            report = self.received[peer]
+            has_all = report.division == division and set(shards) <= set(report.shards)
+            has_surplus = bool(reference.size) and len(shards) != len(report.shards)
+            is_done = has_all and not has_surplus
             if shards and not is_done:
-                ratio = sum(division[shard] for shard in shards) / max(division.get(machine, 0), 1)
-                self._due_at[machine] = now + IDLE_SECONDS + 2 * IDLE_FACTOR * ratio * max(self.seconds, self._usual)
-                yield machine, Compute(reference.position, division, shards)
+                ratio = sum(division[shard] for shard in shards) / max(division.get(peer, 0), 1)
+                self._due_at[peer] = (
+                    now + IDLE_SECONDS + 2 * IDLE_FACTOR * ratio * max(self.seconds, self._usual_seconds)
+                )
+                yield peer, Compute(reference.position, division, shards)
 
-    def _shards_of(self, machine: int) -> tuple[int, ...]:
-        return tuple(shard for shard, assigned in self._assigned.items() if assigned == machine)
+    def _shards_of(self, peer: int) -> tuple[int, ...]:
+        return tuple(shard for shard, assigned in self._assigned.items() if assigned == peer)
 
     def _drop_overlapping(self) -> None:
         """Unassign the shards of each peer whose vector also includes a shard that is assigned to another peer."""
-        for machine in set(self._assigned.values()):
-            if set(shards := self._shards_of(machine)) != set(self.received[machine].shards):
+        for peer in set(self._assigned.values()):
+            if set(shards := self._shards_of(peer)) != set(self.received[peer].shards):
                 for shard in shards:
                     del self._assigned[shard]
 
-    def _rank(self, machine: int, shard: int, division: Division) -> tuple[bool, bool, float]:
+    def _rank(self, peer: int, shard: int, division: Division) -> tuple[bool, bool, float]:
         """Return the sort key for choosing a shard's worker: punctual peers first, then its owner, then the earliest finisher.
 
         The size of a peer's own shard serves as an estimate of its speed.
         """
-        rows = sum(division[each] for each in self._shards_of(machine) if each not in self.received[machine].shards)
-        return machine in self.late, machine != shard, (rows + division[shard]) / max(division.get(machine, 0), 0.1)
+        samples = sum(division[each] for each in self._shards_of(peer) if each not in self.received[peer].shards)
+        return peer in self.late, peer != shard, (samples + division[shard]) / max(division.get(peer, 0), 0.1)
 
     def _majority(self, statuses: Mapping[int, Status]) -> Shards:
         """Return a report that most peers agree with.
@@ -158,8 +162,9 @@ class Exchange:
         secondary peers only break ties, because they may have read a file that they wrote during a fast-forward.
         """
 
-        def rank(machine: int) -> tuple[object, ...]:
-            own, status = self.received[machine], statuses.get(machine, Status())
+        def rank(peer: int) -> tuple[object, ...]:
+            own = self.received[peer]
+            status = statuses.get(peer, Status())
             votes = [
                 statuses.get(slot, Status()).is_secondary for slot, each in self.received.items() if _agree(own, each)
             ]
@@ -174,19 +179,19 @@ class Exchange:
                 not own.shards,
                 status.is_secondary,
                 spread,
-                machine,
+                peer,
             )
 
         return self.received[min(self.received, key=rank)]
 
-    def _doubt(self, able: list[int]) -> None:
+    def _find_suspect(self, eligible: list[int]) -> None:
         """Mark a peer's shard for recomputation if it is the only non-finite one.
 
         A numerical overflow recurs on another peer, whereas the error of a faulty device does not.
         """
-        broken = [machine for machine in able if not self.received[machine].is_finite]
-        if self._doubted is None and len(broken) == 1:
-            self._doubted = broken[0]
+        non_finite = [peer for peer in eligible if not self.received[peer].is_finite]
+        if self._suspect is None and len(non_finite) == 1:
+            self._suspect = non_finite[0]
 
     def entry(self, gap: float) -> Entry:
         """Merge the shards into a log entry, and update `faulty`. Call this once `assign` yields nothing.
@@ -196,14 +201,14 @@ class Exchange:
         reference = self._reference
         assert reference is not None
         sources = {shard: self._assigned[shard] for shard in reference.division}
-        used = [self.received[machine] for machine in sorted(set(sources.values()))]
-        doubted = self._doubted
-        if doubted is not None and doubted not in sources.values() and all(each.is_finite for each in used):
-            self.faulty = {doubted}
+        used = [self.received[peer] for peer in sorted(set(sources.values()))]
+        suspect = self._suspect
+        if suspect is not None and suspect not in sources.values() and all(each.is_finite for each in used):
+            self.faulty = {suspect}
         data = b""
         if not reference.size:
-            results = {machine: split(self.received[machine].data) for machine in sources.values()}
-            data = join(results[by][self.received[by].shards.index(shard)] for shard, by in sources.items())
+            results = {peer: split(self.received[peer].data) for peer in sources.values()}
+            data = join(results[worker][self.received[worker].shards.index(shard)] for shard, worker in sources.items())
         elif 4 * reference.size <= SMALL_BYTES:
             with np.errstate(all="ignore"):
                 data = np.sum([np.frombuffer(each.data, np.float32) for each in used], axis=0).tobytes()
@@ -219,7 +224,7 @@ def _agree(one: Shards, other: Shards) -> bool:
 
 def is_valid(shards: Shards) -> bool:
     """Return whether the fields of a report are consistent."""
-    if not (set(shards.shards) <= shards.division.keys() and all(rows > 0 for rows in shards.division.values())):
+    if not (set(shards.shards) <= shards.division.keys() and all(samples > 0 for samples in shards.division.values())):
         return False
     if not 0 <= shards.num_exact <= shards.size or (shards.is_streamed and 4 * shards.size <= SMALL_BYTES):
         return False

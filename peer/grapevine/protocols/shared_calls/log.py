@@ -24,7 +24,7 @@ NUM_NEWEST: Final = 2
 NEAR_SECONDS: Final = 2.0
 NEAR_ENTRIES: Final = 3
 #: A fast-forward is worthwhile if the forward passes that it skips took more than this fraction of the time.
-SKIPPED: Final = 0.08
+MIN_SKIPPED_FRACTION: Final = 0.08
 
 
 class Backlog(NamedTuple):
@@ -75,7 +75,8 @@ class Log:
     def __init__(self, store: Store | None = None, *, tail_bytes: int = TAIL_BYTES, max_bytes: int = MAX_BYTES) -> None:
         self.forgotten: Position = ()
         self.num_bytes = 0
-        self._store, self._max_bytes = store, max_bytes
+        self._store = store
+        self._max_bytes = max_bytes
         self._tail_bytes = min(tail_bytes, max_bytes // 8)
         self._records: dict[bytes, Record] = {}
         self._keys: list[bytes] = []
@@ -93,7 +94,8 @@ class Log:
         return entry
 
     def _find(self, position: Position) -> Record | None:
-        if (key := key_of(position)) > self._evicted:
+        key = key_of(position)
+        if key > self._evicted:
             return self._records.get(key)
         return next(self._stored(key, key), None)
 
@@ -115,7 +117,8 @@ class Log:
             try:
                 yield from self._store.records(first, last)
             except OSError:
-                self.forgotten, self._store = position_of(self._evicted), None
+                self.forgotten = position_of(self._evicted)
+                self._store = None
 
     def _in_memory(self, first: bytes) -> Iterator[Record]:
         return (self._records[self._keys[index]] for index in range(bisect_left(self._keys, first), len(self._keys)))
@@ -124,9 +127,10 @@ class Log:
         """Measure the backlog after a position. Reading stops as soon as the backlog is too long to wait for."""
         seconds = computing = 0.0
         for count, (duration, gap) in enumerate(self._timings(key_of(max(position, START)) + b"\0"), 1):
-            seconds, computing = seconds + gap, computing + duration
+            seconds += gap
+            computing += duration
             if seconds > NEAR_SECONDS and count > NEAR_ENTRIES:
-                return Backlog(seconds, False, computing > SKIPPED * seconds)
+                return Backlog(seconds, False, computing > MIN_SKIPPED_FRACTION * seconds)
         return Backlog(seconds, True, False)
 
     def _timings(self, first: bytes) -> Iterator[tuple[float, float]]:
@@ -146,15 +150,20 @@ class Log:
 
     def put(self, record: Record) -> None:
         """Like `add`, for a record."""
-        if (key := record.key) > self._evicted and key not in self._records:
+        key = record.key
+        if key > self._evicted and key not in self._records:
             self._records[key] = record
             insort(self._keys, key)
-            self.num_bytes += (num_bytes := record.num_bytes)
+            num_bytes = record.num_bytes
+            self.num_bytes += num_bytes
             self._added_bytes += num_bytes
 
     def adopt(self, frontier: Position, head: Position) -> Position:
         """Adopt the entries up to `head` that other logs wrote to the shared store. Return how far this log is now complete."""
-        if self._store is None or (end := min(self._store.end, key_of(head))) <= key_of(frontier):
+        if self._store is None:
+            return frontier
+        end = min(self._store.end, key_of(head))
+        if end <= key_of(frontier):
             return frontier
         self._evict(end)
         return position_of(end)
@@ -164,8 +173,10 @@ class Log:
         if self._added_bytes < self._tail_bytes // 16:  # the store is faster with many records at a time
             return
         # After a failure, the store catches up gradually, so that no call takes long.
-        excess, self._added_bytes = min(self.num_bytes - self._tail_bytes, 2 * self._added_bytes), 0
-        store, end = self._store, key_of(frontier)
+        excess = min(self.num_bytes - self._tail_bytes, 2 * self._added_bytes)
+        self._added_bytes = 0
+        store = self._store
+        end = key_of(frontier)
         records = [each for each in self._oldest(excess) if each.key <= end]
         if records and store is not None and store.end >= self._evicted:
             with suppress(OSError):
@@ -180,7 +191,8 @@ class Log:
         for index in range(len(self._keys) - NUM_NEWEST):
             if num_bytes <= 0:
                 return
-            yield (record := self._records[self._keys[index]])
+            record = self._records[self._keys[index]]
+            yield record
             num_bytes -= record.num_bytes
 
     def _shrink(self, target: int) -> None:

@@ -58,7 +58,7 @@ DONOR_SECONDS: Final = 60.0
 TEAM_SECONDS: Final = 1.0
 #: The others do not wait for a peer whose log lacks more than this many training passes.
 MISSING_CALLS: Final = 8
-APART: Final = (
+DIVERGENCE_NOTICE: Final = (
     "peers {} and {} have different {}. No forward pass is sharded at the moment, so each peer trains its own model"
 )
 
@@ -145,16 +145,16 @@ class Member:
         self.next_at = 0.0
         self._replica = replica or Replica()
         self.log = self._replica.log
-        self._copying = Copying()
+        self._transfer = Copying()
         self._publisher = Publisher(slot)
         self._request = Request(Ask(()), 0.0, is_open=False)
-        self._own: deque[Message] = deque()  # from this peer to itself
+        self._loopback: deque[Message] = deque()  # from this peer to itself
         self._reducing: set[Position] = set()
         self._busy: float | None = None  # the slowest peer's busy seconds, from the last `Result`
-        self._askers: dict[int, Position] = {}  # the earliest acceptable position, by requesting peer
+        self._state_requests: dict[int, Position] = {}  # the earliest acceptable position, by requesting peer
         self._facts = Facts()
         self._notices: deque[Notice] = deque(maxlen=32)
-        self._apart: set[int] = set()  # the peers for which a divergence warning was printed
+        self._diverged: set[int] = set()  # the peers for which a divergence warning was printed
 
     # events
 
@@ -162,7 +162,7 @@ class Member:
         """Handle a request of the script."""
         request = self._request = Request(ask, now)
         if ask.costs is not None and (self._may_change_plan(ask.costs) or self._may_change_plan(self.status.costs)):
-            self._publisher.hurry()
+            self._publisher.publish_soon()
         self.status = self.status._replace(
             position=ask.position,
             stepped=ask.stepped,
@@ -173,7 +173,7 @@ class Member:
             costs=self.status.costs if ask.costs is None else ask.costs,
             step=ask.step or self.status.step,
         )
-        self._copying.see(ask)
+        self._transfer.on_request(ask)
         for encoded in split(ask.data):
             match message := decode(encoded):
                 case Entry():
@@ -181,17 +181,17 @@ class Member:
                 case Shards():
                     request.shards = message
                     if message.shards:
-                        self._copying.take_part()
+                        self._transfer.on_caught_up()
                 case Fact():
                     request.fact = message
                 case Offer():
-                    self._offer(message)
+                    self._offer_state(message)
                 case Notice() | Mark() if not (isinstance(message, Mark) and self.plan.teams):
-                    self.outbox += [(machine, message) for machine in self.peers.links]
+                    self.outbox += [(peer, message) for peer in self.peers.links]
         if ask.is_exact:
             self._replica.pass_by(ask.position)
         if self.status.has_ended:
-            self._publish(now)
+            self._publish_status(now)
         self._proceed(now)
 
     def _may_change_plan(self, costs: dict[int, Cost]) -> bool:
@@ -212,35 +212,35 @@ class Member:
             file: The path of the saved state.
         """
         for fact in facts:
-            self._learn(fact._replace(is_decided=False))
+            self._record_shared_value(fact._replace(is_decided=False))
         self._replica.frontier = max(self._replica.frontier, frontier)
-        self._copying.stored = position, file
+        self._transfer.stored = position, file
         self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
 
     def request_state(self) -> None:
         """Make the script save its state after its next step with current weights, or at its end. A `Saved` action follows."""
-        self._askers[self.slot] = ()
+        self._state_requests[self.slot] = ()
 
     def link_up(self, peer: int, now: float) -> None:
         """Send the agreed values and this peer's status to a newly connected peer."""
         self.peers.links.add(peer)
         self.outbox += [(peer, fact) for fact in self._facts]
         self.outbox.append((peer, self.status))
-        self._publisher.hurry()
+        self._publisher.publish_soon()
 
     def link_down(self, peer: int, now: float) -> None:
         """Forget a disconnected peer. A pending request is sent again, because the leader may have changed."""
         self.peers.remove(peer)
         self.leader.forget(peer)
-        self._askers.pop(peer, None)
-        self._copying.forget(peer)
+        self._state_requests.pop(peer, None)
+        self._transfer.forget(peer)
         self._request.sent_to = None
-        self._publisher.hurry()
+        self._publisher.publish_soon()
         self._proceed(now)
 
     def receive(self, peer: int, message: Message, now: float) -> None:
         """Handle a message of another peer. Raises ValueError if it is invalid."""
-        is_new = self.peers.hear(peer, now)
+        is_new = self.peers.record_heartbeat(peer, now)
         self._receive(peer, message, now)
         if is_new and self.peers.leader(now) == self.slot:
             self._send(peer, self.leader.plan)
@@ -253,13 +253,13 @@ class Member:
 
     def downloaded(self, file: str, now: float) -> None:
         """Handle the end of a `Download` action. `file` is the path of the state, or empty if the download failed."""
-        self._copying.end(file, now)
+        self._transfer.end(file, now)
         self._proceed(now)
 
     def leave(self, now: float) -> None:
         """Announce that the script exited, so that the other peers need not wait for a timeout."""
         self.status = self.status._replace(has_left=True)
-        self._publish(now)
+        self._publish_status(now)
 
     def tick(self, now: float) -> None:
         self._proceed(now)
@@ -270,22 +270,22 @@ class Member:
 
     # messages
 
-    def _send(self, machine: int, message: Message) -> None:
-        if machine == self.slot:
-            self._own.append(message)
+    def _send(self, peer: int, message: Message) -> None:
+        if peer == self.slot:
+            self._loopback.append(message)
         else:
-            self.outbox.append((machine, message))
+            self.outbox.append((peer, message))
             if isinstance(message, Shards | Result):
-                self._publisher.reached.add(machine)
+                self._publisher.reached.add(peer)
 
     def _receive(self, peer: int, message: Message, now: float) -> None:
         """Validate and dispatch a message from any peer, including this one."""
         request = self._request
         match message:
             case Status():
-                self.peers.see(peer, message, now)
+                self.peers.record_status(peer, message, now)
             case Shards() if is_valid(message):
-                self.peers.reach(peer, message.position)
+                self.peers.record_position(peer, message.position)
                 self.leader.add(peer, message, now)
             case Compute(position, division, shards) if set(shards) <= division.keys() and min(division.values()) > 0:
                 if request.waits_for(position):
@@ -297,13 +297,13 @@ class Member:
                 if request.waits_for(position):
                     request.heal = message
             case Mark():
-                self._compare(peer, message)
+                self._warn_if_diverged(peer, message)
             case Result(None, None, data) if isinstance(entry := decode(data), Entry):
                 self.log.add(entry, data)
                 self._busy = message.busy
             case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
                 self._busy = message.busy
-                self._receive_sum(data, close, route)
+                self._receive_all_reduce(data, close, route)
             case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
                 if peer == self.peers.leader(now):
                     self.plan = message
@@ -312,16 +312,18 @@ class Member:
             case Entries():
                 self._replica.extend(peer, message)
             case NeedState(after):
-                self._askers[peer] = after
+                self._state_requests[peer] = after
             case Offer():
-                if self._copying.accept(peer, message, now, is_small=_is_small(self.status)):
+                if self._transfer.accept(peer, message, now, is_low_on_memory=_is_low_on_memory(self.status)):
                     self.actions.append(Download(peer, message.num_bytes))
-                    self._publish(now)
+                    self._publish_status(now)
             case Fact():
-                self._learn(message)
+                self._record_shared_value(message)
             case Measure(is_large):
-                for num_left in reversed(range(NUM_PARTS if is_large else 1)):
-                    self._send(peer, Probe(num_left, self.peers.waited, bytes(PROBE_BYTES // NUM_PARTS * is_large)))
+                num_messages = NUM_PARTS if is_large else 1
+                num_bytes = PROBE_BYTES // NUM_PARTS if is_large else 0
+                for num_left in reversed(range(num_messages)):
+                    self._send(peer, Probe(num_left, self.peers.waited, bytes(num_bytes)))
             case Probe(num_left, waited):
                 if not num_left:
                     self.leader.probe(peer, waited + self.peers.waited, now)
@@ -330,79 +332,87 @@ class Member:
             case _:
                 raise ValueError("invalid message")
 
-    def _receive_sum(self, encoded: bytes, close: Close, route: Route) -> None:
+    def _receive_all_reduce(self, encoded: bytes, close: Close, route: Route) -> None:
         """Log the entry of a large all-reduce. If this peer is a participant, make the driver start or refuse it."""
-        if not isinstance(entry := decode(encoded), Entry):
+        entry = decode(encoded)
+        if not isinstance(entry, Entry):
             raise ValueError("invalid message")
         is_new = entry.position not in self.log
         self.log.add(entry, encoded)
         if self.slot not in route.gates:
             return
         self._replica.serial = max(self._replica.serial, close.step)
-        request, role = self._request, routes.role_of(self.slot, route, close)
+        request = self._request
+        role = routes.role_of(self.slot, route, close)
         can_take_part = is_new and request.has_shards_of(self.slot, entry)
         if route.group is not None and (request.shards is None or request.shards.offer is None):
             can_take_part = False
-        if role and (can_take_part := can_take_part and request.waits_for(entry.position)):
-            request.role, request.group = role, route.group
+        if role and not request.waits_for(entry.position):
+            can_take_part = False
+        if role and can_take_part:
+            request.role = role
+            request.group = route.group
         elif can_take_part:
             self._reducing.add(entry.position)
         self.actions.append(Reduce(entry.position, close, route, can_take_part))
 
-    def _compare(self, peer: int, mark: Mark) -> None:
+    def _warn_if_diverged(self, peer: int, mark: Mark) -> None:
         """Warn if another peer ran a replicated pass with different inputs or optimizer settings.
 
         Only the first input is compared, because the others can be model outputs that drifted.
         """
         entry = self.log.get(mark.position)
-        if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._apart:
+        if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._diverged:
             return
         own, other = (
             each._replace(weights=(), inputs=each.inputs[:1]) for each in (entry.fingerprint, mark.fingerprint)
         )
         if cause := own.difference(other):
-            self._apart.add(peer)
+            self._diverged.add(peer)
             what = "optimizer settings" if cause == "settings" else "model inputs"
-            for machine in (self.slot, *self.peers.links):
-                self._send(machine, Notice(APART.format(*sorted((self.slot, peer)), what)))
+            for receiver in (self.slot, *self.peers.links):
+                self._send(receiver, Notice(DIVERGENCE_NOTICE.format(*sorted((self.slot, peer)), what)))
 
-    def _learn(self, fact: Fact) -> None:
+    def _record_shared_value(self, fact: Fact) -> None:
         """Record a shared value. If it is only a proposal, broadcast the value that wins."""
         decided = self._facts.decide(fact)
         if not fact.is_decided:
-            self.outbox += [(machine, decided) for machine in self.peers.links]
+            self.outbox += [(peer, decided) for peer in self.peers.links]
         if self._request.fact is not None and self._request.fact.key == fact.key:
             self._request.fact = decided
 
-    def _offer(self, offer: Offer) -> None:
+    def _offer_state(self, offer: Offer) -> None:
         """Offer the state that the script just saved to the peers that requested it, and to a pending checkpoint."""
-        for machine, after in list(self._askers.items()):
-            if machine == self.slot:
+        for peer, after in list(self._state_requests.items()):
+            if peer == self.slot:
                 self.actions.append(Saved(offer, before(offer.position), [*self._facts]))
-                del self._askers[machine]
+                del self._state_requests[peer]
             elif after <= offer.position or offer.is_final:
-                self._send(machine, offer._replace(sources="{}"))
-                del self._askers[machine]
-                if not offer.is_final and _is_small(self.peers.statuses.get(machine, Status())):
-                    self._request.needs_in_team = machine
+                self._send(peer, offer._replace(sources="{}"))
+                del self._state_requests[peer]
+                if not offer.is_final and _is_low_on_memory(self.peers.statuses.get(peer, Status())):
+                    self._request.low_memory_receiver = peer
 
-    def _publish(self, now: float) -> None:
+    def _publish_status(self, now: float) -> None:
         """Update this peer's status, and send it to the peers that need it."""
-        others, replica, copying = self.peers.live(now), self._replica, self._copying
+        others = self.peers.live(now)
+        replica = self._replica
+        transfer = self._transfer
         status = self.status._replace(frontier=replica.frontier)
         backlog = replica.log.backlog(status.position)
         # The backlog only shows the entries that have arrived.
-        has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + MISSING_CALLS,)
+        num_passes = max(replica.frontier, status.position, (0,))[0]
+        has_log = replica.head(others)[:1] <= (num_passes + MISSING_CALLS,)
         self.status = status._replace(
             # A secondary hides its log, so that a primary that is only slightly behind does not start to fast-forward.
             frontier=replica.frontier if self._is_needed or not status.is_secondary else (),
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
             is_resting=self.is_resting,
-            is_copying=copying.is_busy,
-            is_resuming=copying.stored is not None,
-            holds=now < copying.holds_until,
-            released=copying.released(status, self.peers.reliable(now)),
+            is_copying=transfer.is_busy,
+            is_resuming=transfer.stored is not None,
+            holds=now < transfer.holds_until,
+            released=transfer.released(status, self.peers.reliable(now)),
             delay=self.peers.delay,
         )
         self.outbox += self._publisher.publish(self.status, self.peers, now)
@@ -411,12 +421,13 @@ class Member:
 
     def _proceed(self, now: float) -> None:
         """Advance the protocol after an event: send what is due, run the leader role, and reply to the script if possible."""
-        self.peers.run(now)
+        self.peers.discount_pause(now)
         is_resting = self.is_resting
-        self._request.has_rested |= is_resting
+        if is_resting:
+            self._request.has_rested = True
         is_due = now >= self._publisher.due_at or is_resting != self.status.is_resting
         if is_due:
-            self._publish(now)
+            self._publish_status(now)
         others = self.peers.live(now)
         statuses = {self.slot: self.status, **others}
         leader = min(statuses)
@@ -424,33 +435,37 @@ class Member:
             self.leader.follow(self.plan)
         elif is_due:
             self.leader.make_plan(statuses, now)
-        self._copy(others, now)
+        self._request_transfer(others, now)
         if self._request.is_open:
-            self._forward(others, leader)
+            self._forward_to_leader(others, leader)
         while True:
-            while self._own:
-                self._receive(self.slot, self._own.popleft(), now)
+            while self._loopback:
+                self._receive(self.slot, self._loopback.popleft(), now)
             deadline = self.leader.proceed(statuses, now)
-            if not self._own:
+            if not self._loopback:
                 break
-        if not self.status.has_ended and (fetch := self._replica.fetch(others, self.status.position)) is not None:
-            self._send(*fetch)
-        if self._request.is_open and self._is_answered(others, now):
+        if not self.status.has_ended:
+            fetch = self._replica.fetch(others, self.status.position)
+            if fetch is not None:
+                self._send(*fetch)
+        if self._request.is_open and self._can_reply(others, now):
             self._reply(others)
         self.next_at = min(deadline, self._publisher.due_at)
 
-    def _copy(self, others: dict[int, Status], now: float) -> None:
+    def _request_transfer(self, others: dict[int, Status], now: float) -> None:
         """Request the training state from a donor if this peer's weights are stale and a transfer is due."""
-        copying, ask = self._copying, self._request.ask
-        copying.watch(others, now)
+        transfer = self._transfer
+        ask = self._request.ask
+        transfer.check_donor(others, now)
         if self.status.is_exact or self.status.has_ended:
             return
         is_at_head = self._request.is_open and not self._has_reached(ask, others)
-        if (donor := copying.begin(others, is_at_head, now)) is not None:
-            self._publish(now)
-            self._send(donor, NeedState((ask.position[0] + ask.lead, 0) if ask.lead and ask.position else ask.position))
+        if (donor := transfer.begin(others, is_at_head, now)) is not None:
+            self._publish_status(now)
+            earliest = (ask.position[0] + ask.lead, 0) if ask.lead and ask.position else ask.position
+            self._send(donor, NeedState(earliest))
 
-    def _forward(self, others: dict[int, Status], leader: int) -> None:
+    def _forward_to_leader(self, others: dict[int, Status], leader: int) -> None:
         """Send the script's pending shards or proposed value to the leader, and again after a change of leader."""
         request = self._request
         if request.sent_to == leader:
@@ -477,21 +492,22 @@ class Member:
 
     # the reply
 
-    def _wait(self, others: dict[int, Status]) -> Wait:
+    def _wait_reason(self, others: dict[int, Status]) -> Wait:
         """Return what the pending request is waiting for."""
-        request, goal = self._request, self._request.goal
+        request = self._request
+        goal = self._request.goal
         if not request.role and request.shards is not None and request.ask.position in self._reducing:
             return Wait.SUM
-        if request.role or self._stop(others):
+        if request.role or self._stop_reason(others):
             return Wait.NOTHING
-        is_held = self._copying.donor is not None or self.is_resting
+        is_held = self._transfer.donor is not None or self.is_resting
         return Wait.HOLD if is_held and goal not in (Wait.FACT, Wait.RELEASE) else goal
 
-    def _is_answered(self, others: dict[int, Status], now: float) -> bool:
+    def _can_reply(self, others: dict[int, Status], now: float) -> bool:
         """Return whether the pending request can be answered now."""
-        match wait := self._wait(others):
+        match wait := self._wait_reason(others):
             case Wait.FACT:
-                return self._has_fact()
+                return self._has_shared_value()
             case Wait.RELEASE:
                 return self._is_released(others, now)
             case Wait.TEAM:
@@ -503,7 +519,7 @@ class Member:
             case Wait.NOTHING | Wait.SUM | Wait.HOLD:
                 return wait is Wait.NOTHING
 
-    def _has_fact(self) -> bool:
+    def _has_shared_value(self) -> bool:
         return self._request.fact is not None and self._request.fact.is_decided
 
     def _is_released(self, others: dict[int, Status], now: float) -> bool:
@@ -511,28 +527,29 @@ class Member:
         waiting = [each for each in others.values() if not each.is_secondary and self.slot not in each.released]
         is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
         is_awaited = bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_secondary)
-        return bool(self._askers) or not is_awaited
+        return bool(self._state_requests) or not is_awaited
 
     def _has_team(self, now: float) -> bool:
         """Return whether the peer that is low on memory now has a shard, or the wait for that timed out."""
-        has_rows = any(self._request.needs_in_team in team for team in self.plan.teams.values())
-        return has_rows or now > self._request.at + TEAM_SECONDS
+        has_shard = any(self._request.low_memory_receiver in team for team in self.plan.teams.values())
+        return has_shard or now > self._request.at + TEAM_SECONDS
 
     def _has_result(self) -> bool:
         return self._request.compute is not None or self._replica.has(self._request.ask.position)
 
     def _has_progress(self, others: dict[int, Status], now: float) -> bool:
         """Return whether a script that waits for an entry or a step can continue."""
-        replica, ask = self._replica, self._request.ask
+        replica = self._replica
+        ask = self._request.ask
         if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
             return False  # the entry is on its way
-        if ask.is_exact or self._copying.file or self._has_reached(ask, others):
+        if ask.is_exact or self._transfer.file or self._has_reached(ask, others):
             return True
         return self._has_no_donor(others, now)
 
     def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
         """Return whether a fast-forward must give up, because no peer has current weights. A potential donor restarts the timeout."""
-        if self._copying.helpers(others):
+        if self._transfer.potential_donors(others):
             self._request.at = now
             return False
         have_ended = bool(others) and all(each.has_ended for each in others.values())
@@ -551,14 +568,14 @@ class Member:
     @property
     def _is_needed(self) -> bool:
         """Whether this host's primary depends on its secondaries, because it is out of memory or has stale weights."""
-        firsts = (
+        primaries = (
             each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_secondary
         )
         return any(
-            not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in firsts
+            not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in primaries
         )
 
-    def _stop(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
+    def _stop_reason(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
         """Return why the script must leave the cluster, or "" if it can stay."""
         status = self.status
         if self._replica.is_lost:
@@ -568,16 +585,18 @@ class Member:
             and not status.has_ended
             and (self.is_resting or not (status.is_exact and status.is_near))
         )
-        have_ended = self.peers.has_met_first and all(each.has_ended or each.is_secondary for each in others.values())
+        have_ended = self.peers.has_met_primary and all(each.has_ended or each.is_secondary for each in others.values())
         return "needless" if is_idle and have_ended else ""
 
     def _reply(self, others: dict[int, Status]) -> None:
         """Answer the pending request with the next log entries, the plan and the state of the cluster."""
-        request, replica = self._request, self._replica
+        request = self._request
+        replica = self._replica
         entries, frontier = replica.read(request.ask.position, request.ask.cached)
-        stop, request.is_open = self._stop(others), False
-        offer, file = self._copying.take()
-        donors = [each for each in self._copying.helpers(others) if not each.has_ended]
+        stop = self._stop_reason(others)
+        request.is_open = False
+        offer, file = self._transfer.take()
+        donors = [each for each in self._transfer.potential_donors(others) if not each.has_ended]
         # Two stragglers must not both let their weights go stale, each expecting to copy the other's.
         can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
         compute = None if replica.has(request.ask.position) else request.compute
@@ -594,9 +613,9 @@ class Member:
             can_copy=bool(donors),
             has_original_donor=any(not each.loaded for each in donors),
             can_compute=not all(each.lacks_memory for each in donors),
-            can_resume=self._copying.stored is not None,
+            can_resume=self._transfer.stored is not None,
             is_needed=any(not (each.is_secondary or (each.is_exact and each.is_near)) for each in others.values()),
-            save_after=min(self._askers.values(), default=None),
+            save_after=min(self._state_requests.values(), default=None),
             role=request.role,
             group=request.group,
             busy=self._busy,
@@ -616,6 +635,6 @@ class Member:
         self.actions.append(Reply(view, request.ask.position if is_sum else None))
 
 
-def _is_small(status: Status) -> bool:
+def _is_low_on_memory(status: Status) -> bool:
     """Return whether a peer ever ran out of memory. The next replicated pass would then force it to fast-forward again."""
     return any(each.max_rows for each in status.costs.values())

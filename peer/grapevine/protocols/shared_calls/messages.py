@@ -213,6 +213,7 @@ class Result(NamedTuple):
     busy: Amount | None = None
 
 
+#: The bottleneck that keeps sharding from being faster. shared_calls.proto explains each value.
 Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again", "late"]
 
 
@@ -513,9 +514,12 @@ class Ask(NamedTuple):
     data: Data = b""
 
 
-#: What a script does in a streamed sum. "vector": it fills its vector, and gets the sum there. "group": it adds up with the other processes
-#: of its host or of a `GroupPlan`, and needs no daemon. "gate": it does both, and broadcasts the sum to the processes with the role
-#: "member". "": nothing.
+#: A script's role in a streamed all-reduce:
+#: - "vector": it writes to the buffer that it shares with its daemon, and reads the result from there.
+#: - "group": it all-reduces with torch.distributed, within its host or the group of a `GroupPlan`. The daemon is not involved.
+#: - "gate": it is the node leader. It reduces within its host, all-reduces through the daemon, and broadcasts the result.
+#: - "member": it reduces within its host, and receives the node leader's broadcast.
+#: - "": it does not stream.
 Role: TypeAlias = Literal["", "vector", "group", "gate", "member"]
 FAILED: Final = -1
 
@@ -603,27 +607,30 @@ _LOCAL_PREFIX: Final = b"JSON"
 def encode(message: Message) -> bytes:
     """Serialize a message as prefix, header length, header and payload."""
     if isinstance(message, LocalMessage):
-        prefix, header = _LOCAL_PREFIX, _LOCAL_HEADERS.encode(message)
+        prefix = _LOCAL_PREFIX
+        header = _LOCAL_HEADERS.encode(message)
     else:
-        prefix, header = PREFIX, _HEADERS.encode(message)
+        prefix = PREFIX
+        header = _HEADERS.encode(message)
     return b"".join((prefix, len(header).to_bytes(4, "little"), header, getattr(message, "data", b"")))
 
 
 def decode(data: bytes) -> Message:
     """Return the message that these bytes encode. Raises ValueError if they are invalid."""
-    prefix, end = data[:4], 8 + int.from_bytes(data[4:8], "little")
+    prefix = data[:4]
+    end = 8 + int.from_bytes(data[4:8], "little")
     if prefix not in (PREFIX, _LOCAL_PREFIX) or end > len(data):
         raise ValueError("invalid message")
     if prefix == _LOCAL_PREFIX:
         local = _LOCAL_HEADERS.decode(data[8:end])
         return local if isinstance(local, Progress) else local._replace(data=data[end:])
     message = _HEADERS.decode(data[8:end], data[end:])
-    if isinstance(message, Entry) and not (message.position and _is_divided(message.division, message.sources)):
+    if isinstance(message, Entry) and not (message.position and _has_valid_shards(message.division, message.sources)):
         raise ValueError("invalid message")
     return message
 
 
-def _is_divided(division: Division, sources: Mapping[int, int]) -> bool:
+def _has_valid_shards(division: Division, sources: Mapping[int, int]) -> bool:
     return division.keys() == sources.keys() and all(rows > 0 for rows in division.values())
 
 
@@ -634,7 +641,8 @@ def join(parts: Iterable[bytes]) -> bytes:
 
 def split(data: bytes) -> list[bytes]:
     """Unpack the result of `join`. Raises ValueError if it is truncated."""
-    parts, start = [], 0
+    parts = []
+    start = 0
     while start < len(data):
         end = start + 4 + int.from_bytes(data[start : start + 4], "little")
         if end > len(data):

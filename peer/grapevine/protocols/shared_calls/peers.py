@@ -35,18 +35,19 @@ class Peers:
         self.local = {slot}
         self.statuses: dict[int, Status] = {}
         self.stepped: Position = ()
-        self.has_met_first = False
+        self.has_met_primary = False
         self.num_transfers = 0
         self.delay = self.waited = 0.0
         self.round_trip = 0.0
         self._slot = slot
         self._heard_at: dict[int, float] = {}
         self._limits: dict[int, SilenceLimit] = {}
-        self._ran_at, self._ended_at = math.inf, -math.inf
+        self._ran_at = math.inf
+        self._ended_at = -math.inf
 
-    def hear(self, peer: int, now: float) -> bool:
+    def record_heartbeat(self, peer: int, now: float) -> bool:
         """Record a heartbeat of a peer, and of the followers that it confirms to be live. Return whether it was unknown or timed out."""
-        self.run(now)
+        self.discount_pause(now)
         is_new = not self._is_live(peer, now)
         if peer not in self._limits:
             self._limits[peer] = SilenceLimit(MAX_SILENT_SECONDS, SILENT_DECAY)
@@ -63,20 +64,23 @@ class Peers:
         """Return whether another peer has been silent for half of the base timeout."""
         return peer != self._slot and now > self._heard_at[peer] + SILENT_SECONDS / 2
 
-    def see(self, peer: int, status: Status, now: float) -> None:
+    def record_status(self, peer: int, status: Status, now: float) -> None:
         """Store a peer's latest status."""
         if status.has_ended and not self.statuses.get(peer, Status()).has_ended:
             self._ended_at = now
-        self.statuses[peer], self.stepped = status, max(self.stepped, status.stepped)
-        self.has_met_first |= not status.is_secondary
+        self.statuses[peer] = status
+        self.stepped = max(self.stepped, status.stepped)
+        if not status.is_secondary:
+            self.has_met_primary = True
 
-    def run(self, now: float) -> None:
+    def discount_pause(self, now: float) -> None:
         """Extend all timeouts by the time in which this peer was suspended or busy, and so could not receive heartbeats."""
-        if now - self._ran_at > SILENT_SECONDS / 2 or (self.num_transfers and now > self._ran_at):
+        was_paused = now - self._ran_at > SILENT_SECONDS / 2
+        if was_paused or (self.num_transfers and now > self._ran_at):
             self._heard_at = {peer: at + now - self._ran_at for peer, at in self._heard_at.items()}
         self._ran_at = now
 
-    def reach(self, peer: int, position: Position) -> None:
+    def record_position(self, peer: int, position: Position) -> None:
         """Update a peer's position from a shard report, which can be newer than its status."""
         if (status := self.statuses.get(peer)) is not None:
             self.statuses[peer] = status._replace(position=position, is_exact=True)

@@ -58,14 +58,14 @@ class Network(NamedTuple):
 
 def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
     """Split a batch of `rows` samples by the peers' speeds, and return the shard sizes. Peers without samples are omitted."""
-    return dict(_divided(tuple(sorted(speeds.items())), rows, min_rows))
+    return dict(_cached_shard_sizes(tuple(sorted(speeds.items())), rows, min_rows))
 
 
 @lru_cache(maxsize=256)
-def _divided(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
+def _cached_shard_sizes(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
     parts = divide(dict(speeds), rows, min_rows)
-    counts = {machine: len(range(rows)[part.of(rows)]) for machine, part in parts.items()}
-    return {machine: count for machine, count in counts.items() if count}
+    counts = {peer: len(range(rows)[part.of(rows)]) for peer, part in parts.items()}
+    return {peer: count for peer, count in counts.items() if count}
 
 
 def make_plan(
@@ -89,8 +89,9 @@ def make_plan(
     in_step = {kind: each.verdict for kind, each in candidates.items() if each.call.cost.is_in_step}
     verdicts = {kind: each.verdict for kind, each in candidates.items()} | {**history.steps.decide(step, in_step)}
     wanted = {kind for kind, verdict in verdicts.items() if verdict.is_sharded or verdict.pays}
-    # For a short evaluation, further processes would have to repeat all steps beside the first one.
-    is_worth = bool(wanted & in_step.keys() if step.num_steps and step.evaluation < EVALUATION_SHARE else wanted)
+    # A short evaluation does not justify secondaries, because they would have to replicate all steps alongside the primary.
+    is_evaluation_short = step.num_steps and step.evaluation < EVALUATION_SHARE
+    is_worth = bool(wanted & in_step.keys() if is_evaluation_short else wanted)
     if not is_worth:
         ready = [slot for slot in ready if not statuses[slot].is_secondary]
     teams: dict[int, dict[int, float]] = {}
@@ -123,30 +124,37 @@ def _find_candidates(
     for kind in history.kinds.keys() - kinds:
         del history.kinds[kind]
     for kind in sorted(kinds):
-        costs = {machine: cost for machine, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
+        costs = {peer: cost for peer, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
         if not costs:
             continue
-        call = _Call(costs, statuses, network)
-        cost, limit = call.cost, (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
+        call = _CostModel(costs, statuses, network)
+        cost = call.cost
+        limit = (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
         _, retries = history.kinds.setdefault(kind, (Divisions(IMBALANCE), Retries()))
-        best, shared, obstacle = call.best_team(statuses), cost.shared_seconds, cost.obstacle
-        if is_doubtful := not best or call.seconds(best) > limit:
-            # Further processes rest now and measure nothing. So a retry takes them for as fast as the first one.
+        best = call.best_team(statuses)
+        sharded_seconds = cost.shared_seconds
+        obstacle = cost.obstacle
+        is_speculative = not best or call.seconds(best) > limit
+        if is_speculative:
+            # Idle secondaries take no new measurements, so a retry assumes that they are as fast as the primary.
             secondaries = {
                 slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_secondary
             }
-            hoped, obstacle = _Call(costs | secondaries, statuses, network), call.obstacle()
-            if not (best := hoped.best_team(statuses)) or hoped.seconds(best) > limit:
+            optimistic = _CostModel(costs | secondaries, statuses, network)
+            obstacle = call.obstacle()
+            best = optimistic.best_team(statuses)
+            if not best or optimistic.seconds(best) > limit:
                 obstacles[kind] = obstacle
                 continue
-            call, shared = hoped, max(call.seconds(best), cost.whole_seconds / MARGIN)
+            sharded_seconds = max(call.seconds(best), cost.whole_seconds / MARGIN)
+            call = optimistic
         slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
         lag = max(
             0.0 if statuses[slot].is_secondary else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
             for slot, each in costs.items()
         )
-        is_sharded = retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag)
-        verdict = Verdict(is_sharded, retries.pays, is_doubtful, slowest / (cost.whole_seconds or 1.0))
+        is_sharded = retries.shares(cost.num_laps, cost.num_shared, sharded_seconds, cost.whole_seconds, slowest, lag)
+        verdict = Verdict(is_sharded, retries.pays, is_speculative, slowest / (cost.whole_seconds or 1.0))
         candidates[kind] = _Candidate(call, best, limit, obstacle, verdict)
     return candidates, obstacles
 
@@ -162,14 +170,14 @@ class _Candidate(NamedTuple):
         verdict: The decision from its own timings, before step times are considered.
     """
 
-    call: _Call
+    call: _CostModel
     best: dict[int, float]
     limit: float
     obstacle: Obstacle
     verdict: Verdict
 
 
-class _Call:
+class _CostModel:
     """Estimates the duration of a sharded pass for one call signature. A peer without measurements counts as average.
 
     Attributes:
@@ -177,39 +185,40 @@ class _Call:
     """
 
     def __init__(self, costs: Mapping[int, Cost], statuses: Mapping[int, Status], network: Network) -> None:
-        def rank(machine: int) -> tuple[bool, bool, float]:
-            status = statuses[machine]
-            return not (status.is_exact and status.is_near), status.is_secondary, costs[machine].whole_seconds
+        def rank(peer: int) -> tuple[bool, bool, float]:
+            status = statuses[peer]
+            return not (status.is_exact and status.is_near), status.is_secondary, costs[peer].whole_seconds
 
         self.cost = cost = costs[min(costs, key=rank)]
         self._network = network
         mean = sum(each.rate for each in costs.values()) / len(costs)
-        self._rates = {machine: costs[machine].rate if machine in costs else mean for machine in statuses}
-        self._max_rows = {machine: each.max_rows for machine, each in costs.items() if 0 < each.max_rows < cost.rows}
+        self._rates = {peer: costs[peer].rate if peer in costs else mean for peer in statuses}
+        self._max_rows = {peer: each.max_rows for peer, each in costs.items() if 0 < each.max_rows < cost.rows}
 
-    def best_team(self, machines: Collection[int]) -> dict[int, float]:
+    def best_team(self, peers: Collection[int]) -> dict[int, float]:
         """Return the best team of the n fastest peers, for any n of at least 2. It is empty if there are too few peers."""
-        fastest = sorted(machines, key=lambda machine: (-self._rates[machine], machine))
+        fastest = sorted(peers, key=lambda peer: (-self._rates[peer], peer))
         teams = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
         return min(teams, key=self._rank, default={})
 
     def _rank(self, team: Mapping[int, float]) -> float:
         """Return compute plus communication time. Overlap is ignored, so that a slow link does not hide the differences between teams."""
-        return self._computing(team) + sum(self._communicating(team).values())
+        return self._compute_seconds(team) + sum(self._communication_seconds(team).values())
 
-    def _team(self, machines: Collection[int]) -> dict[int, float]:
+    def _team(self, peers: Collection[int]) -> dict[int, float]:
         """Return the speeds that determine the shard sizes. A peer that is low on memory counts as slower, so that its shard fits."""
-        rates = {machine: self._rates[machine] for machine in machines}
-        free = sum(rate for machine, rate in rates.items() if machine not in self._max_rows)
-        for machine in rates.keys() & self._max_rows.keys() if free else ():
-            most = self._max_rows[machine]
-            rates[machine] = min(rates[machine], free * most / (self.cost.rows - most))
+        rates = {peer: self._rates[peer] for peer in peers}
+        unconstrained_rate = sum(rate for peer, rate in rates.items() if peer not in self._max_rows)
+        if unconstrained_rate:
+            for peer in rates.keys() & self._max_rows.keys():
+                capacity = self._max_rows[peer]
+                rates[peer] = min(rates[peer], unconstrained_rate * capacity / (self.cost.rows - capacity))
         return rates
 
     def seconds(self, team: Mapping[int, float]) -> float:
         """Return a lower bound for the duration of a sharded pass. The gradient all-reduce overlaps with computation."""
-        parts = self._communicating(team)
-        return max(self._computing(team), parts["gradients"]) + parts["short"] + parts["results"]
+        parts = self._communication_seconds(team)
+        return max(self._compute_seconds(team), parts["gradients"]) + parts["short"] + parts["results"]
 
     def excess(
         self, team: Mapping[int, float], best: Mapping[int, float], ready: Collection[int], limit: float
@@ -224,19 +233,20 @@ class _Call:
         excess = self._rank(team) / self._rank(best) - 1
         return excess if excess <= IMBALANCE or team.keys() == best.keys() else math.inf
 
-    def _computing(self, team: Mapping[int, float]) -> float:
+    def _compute_seconds(self, team: Mapping[int, float]) -> float:
         """Return the compute time of the slowest shard; infinite if a shard does not fit into its peer's memory."""
         rows = max(self.cost.rows, 1)
         division = divide_rows(team, rows, max(self.cost.min_rows, 1))
-        if any(count > ROUNDING * self._max_rows.get(machine, count) for machine, count in division.items()):
+        if any(count > ROUNDING * self._max_rows.get(peer, count) for peer, count in division.items()):
             return math.inf
         work = self.cost.whole_seconds * self.cost.rate
-        return max(work * count / rows / self._rates[machine] for machine, count in division.items())
+        return max(work * count / rows / self._rates[peer] for peer, count in division.items())
 
-    def _communicating(self, team: Collection[int]) -> dict[Obstacle, float]:
+    def _communication_seconds(self, team: Collection[int]) -> dict[Obstacle, float]:
         """Return the seconds spent on latency ("short"), on the all-gather ("results") and on the all-reduce ("gradients")."""
-        cost, network = self.cost, self._network
-        delay = max(network.delay.get(machine, 0.0) for machine in team)
+        cost = self.cost
+        network = self._network
+        delay = max(network.delay.get(peer, 0.0) for peer in team)
         return {
             "short": cost.num_exchanges * (EXCHANGE_SECONDS + delay),
             "results": cost.result_bytes / network.result_rate,
@@ -249,7 +259,7 @@ class _Call:
             return "rows"
         if len(self._rates) < 2:
             return "late"
-        if self._computing(self._rates) > MARGIN * self.cost.whole_seconds:
+        if self._compute_seconds(self._rates) > MARGIN * self.cost.whole_seconds:
             return "slower" if min(self._rates.values()) < max(self._rates.values()) / 2 else "short"
-        costs = self._communicating(self._rates)
+        costs = self._communication_seconds(self._rates)
         return max(costs, key=costs.__getitem__)

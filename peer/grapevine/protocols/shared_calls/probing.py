@@ -58,12 +58,18 @@ class _Link:
     def add(self, seconds: float, waited: float, now: float) -> None:
         """Record a probe, and evaluate the round if it is complete."""
         self.probes.append((seconds, waited))
-        self.asked_at, self._ended_at = None, now
+        self.asked_at = None
+        self._ended_at = now
         if len(self.probes) == 3:
-            ((first, before), (large, _), (last, after)), self.probes = self.probes, []
-            self._empty, self._large = min(self._empty, first, last), min(self._large, large)
+            ((first, before), (large, _), (last, after)) = self.probes
+            self.probes = []
+            self._empty = min(self._empty, first, last)
+            self._large = min(self._large, large)
             self._num_rounds += 1
-            self._num_slow += (large - self._empty - abs(after - before)) * SLOW_RATE > PROBE_BYTES
+            cpu_wait = abs(after - before)
+            transfer_seconds = large - self._empty - cpu_wait
+            if transfer_seconds * SLOW_RATE > PROBE_BYTES:
+                self._num_slow += 1
 
     def is_due(self, now: float) -> bool:
         """Return whether the link needs another probe now."""
@@ -77,32 +83,32 @@ class Probing:
     def __init__(self) -> None:
         self._links: dict[int, _Link] = {}
 
-    def watch(self, machines: Iterable[int]) -> None:
+    def watch(self, peers: Iterable[int]) -> None:
         """Measure the links to these peers."""
-        for machine in machines:
-            self._links.setdefault(machine, _Link())
+        for peer in peers:
+            self._links.setdefault(peer, _Link())
 
-    def forget(self, machine: int) -> None:
-        self._links.pop(machine, None)
+    def forget(self, peer: int) -> None:
+        self._links.pop(peer, None)
 
     def request(self, now: float) -> tuple[int, Measure] | None:
         """Return the next request and its receiver, if one is due."""
         if any(each.asked_at is not None and now < each.asked_at + MAX_SECONDS for each in self._links.values()):
             return None
-        for machine, link in self._links.items():
+        for peer, link in self._links.items():
             if link.is_due(now):
                 link.asked_at = now
-                return machine, Measure(is_large=len(link.probes) == 1)
+                return peer, Measure(is_large=len(link.probes) == 1)
         return None
 
-    def add(self, machine: int, waited: float, now: float) -> None:
+    def add(self, peer: int, waited: float, now: float) -> None:
         """Record a completed probe. `waited` is the total time that both daemons have waited for a CPU core."""
-        if (link := self._links.get(machine)) is not None and link.asked_at is not None:
+        if (link := self._links.get(peer)) is not None and link.asked_at is not None:
             link.add(now - link.asked_at, waited, now)
 
-    def is_pending(self, machine: int) -> bool:
-        return machine in self._links and not self._links[machine].is_known
+    def is_pending(self, peer: int) -> bool:
+        return peer in self._links and not self._links[peer].is_known
 
-    def rate(self, machines: Iterable[int]) -> float:
+    def rate(self, peers: Iterable[int]) -> float:
         """Return the bytes per second of the slowest link to these peers; infinite if none is known to be slow."""
-        return min((link.rate for link in map(self._links.get, machines) if link), default=math.inf)
+        return min((link.rate for link in map(self._links.get, peers) if link), default=math.inf)

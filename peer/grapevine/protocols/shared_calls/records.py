@@ -61,7 +61,8 @@ def position_of(key: bytes) -> Position:
 
 def record_of(entry: Entry, encoded: bytes = b"") -> Record:
     """Return the record of an entry. `encoded` is the result of `encode(entry)`, if the caller already has it."""
-    key, encoded = key_of(entry.position), encoded or encode(entry)
+    key = key_of(entry.position)
+    encoded = encoded or encode(entry)
     tier, permanent = _classify(entry)
     if len(permanent) == len(entry.data):
         return Record(key, entry.seconds, entry.gap, PERMANENT, encoded)
@@ -85,9 +86,11 @@ def _classify(entry: Entry) -> tuple[int, bytes]:
 
 def take_batch(records: Iterable[Record]) -> tuple[list[Record], bool]:
     """Return the first records, and whether they fill a batch. If not, there are no more."""
-    taken, num_bytes = [], 0
+    taken = []
+    num_bytes = 0
     for record in records:
         taken.append(record)
-        if (num_bytes := num_bytes + record.num_bytes) > BATCH_BYTES:
+        num_bytes += record.num_bytes
+        if num_bytes > BATCH_BYTES:
             return taken, True
     return taken, False

@@ -43,7 +43,8 @@ class Replica:
         if self._source in others or self.is_lost:
             return None
         head = self.head(others)
-        if head <= self.frontier or head < position or (head[:1] <= position[:1] and position in self.log):
+        has_current_entry = head[:1] <= position[:1] and position in self.log
+        if head <= self.frontier or head < position or has_current_entry:
             self._source = None
             return None
         self._source = max(others, key=lambda slot: others[slot].frontier)
@@ -59,11 +60,13 @@ class Replica:
         """Handle the reply to a `Fetch`. Raises ValueError if it is invalid."""
         if source != self._source:
             return
-        self._source, self.is_lost = None, reply.is_lost
+        self._source = None
+        self.is_lost = reply.is_lost
         if self.is_lost:
             return
         for encoded in split(reply.data):
-            if not isinstance(entry := decode(encoded), Entry):
+            entry = decode(encoded)
+            if not isinstance(entry, Entry):
                 raise ValueError("invalid message")
             self.log.add(entry, encoded)
         self.frontier = max(self.frontier, reply.frontier)
@@ -74,7 +77,8 @@ class Replica:
         Entries up to `cached` are omitted, because the script already has them. It never gets more than one batch in advance.
         """
         records, is_full = take_batch(self.log.after(position, inclusive=True))
-        self.is_lost |= () < position <= self.log.forgotten
+        if () < position <= self.log.forgotten:
+            self.is_lost = True
         frontier = min(position_of(records[-1].key), self.frontier) if is_full else self.frontier
         known = key_of(cached)
         return [each.encoded for each in records if each.key > known], max(frontier, cached)

@@ -61,7 +61,7 @@ class Request:
         self.role: Role = ""
         self.group: GroupPlan | None = None
         self.has_rested = False
-        self.needs_in_team: int | None = None
+        self.low_memory_receiver: int | None = None
 
     @property
     def goal(self) -> Wait:
@@ -70,7 +70,7 @@ class Request:
             return Wait.FACT
         if self.ask.until == "end":
             return Wait.RELEASE
-        if self.needs_in_team is not None:
+        if self.low_memory_receiver is not None:
             return Wait.TEAM
         return Wait.PROGRESS if self.shards is None else Wait.RESULT
 
@@ -80,12 +80,10 @@ class Request:
 
     def has_shards_of(self, slot: int, entry: Entry) -> bool:
         """Return whether the vector of the script contains exactly the shards that an entry expects from this peer."""
-        own = {shard for shard, machine in entry.sources.items() if machine == slot}
+        own = {shard for shard, peer in entry.sources.items() if peer == slot}
         if not own:
             return True
-        shards = self.shards if self.waits_for(entry.position) else None
-        return shards is not None and (shards.name, shards.division, {*shards.shards}) == (
-            entry.name,
-            entry.division,
-            own,
-        )
+        report = self.shards
+        if report is None or not self.waits_for(entry.position):
+            return False
+        return report.name == entry.name and report.division == entry.division and set(report.shards) == own

@@ -40,10 +40,10 @@ class Retries:
         self._backoff = 1
         self._lag = 0.0  # the maximum since sharding was last the faster mode
         self._since: int | None = None  # the iteration at which the current pause or retry began
-        self._retry: tuple[int, float] | None = (
-            None  # it ends at this many laps of its way, or at this many laps in all
-        )
-        self._length = 0  # of the last retry, which is longer than planned if laps are shorter than the way of a plan
+        # The running retry ends when either count is reached: (iterations in the retried mode, iterations in total).
+        self._retry: tuple[int, float] | None = None
+        # The iterations of the last retry. It overshoots if a new plan takes longer to arrive than an iteration lasts.
+        self._length = 0
 
     @property
     def is_first_retry(self) -> bool:
@@ -54,8 +54,8 @@ class Retries:
         self,
         num_laps: int,
         num_shared: int,
-        shared: float,
-        whole: float,
+        sharded_seconds: float,
+        replicated_seconds: float,
         slowest: float,
         lag: float,
         credit: float = math.inf,
@@ -72,24 +72,38 @@ class Retries:
             credit: The seconds that a retry of sharding may lose.
         """
         since = self._since = num_laps if self._since is None else min(self._since, num_laps)
-        if (pays := shared <= whole * (1 if self.pays else MARGIN)) != self.pays:
-            if not pays and num_laps > since + SHARED_LAPS * self._backoff:  # it has paid for long, so the cause is new
+        pays = sharded_seconds <= replicated_seconds * (1 if self.pays else MARGIN)
+        if pays != self.pays:
+            # If sharding was faster for a long time, the slowdown has a new cause.
+            if not pays and num_laps > since + SHARED_LAPS * self._backoff:
                 self._backoff = 1
-            self.pays, self._since, self._retry, self._length = pays, num_laps, None, 0
+            self.pays = pays
+            self._since = num_laps
+            self._retry = None
+            self._length = 0
             return pays
-        num_tried, length = (num_laps - num_shared, WHOLE_LAPS) if pays else (num_shared, SHARED_LAPS)
+        num_tried = num_laps - num_shared if pays else num_shared  # iterations in the slower mode
+        length = WHOLE_LAPS if pays else SHARED_LAPS
         if self._retry is not None:
-            # Waiting for peers can use up the credit. After the first shared lap, the measurement is completed.
-            is_too_costly = not (pays or credit) and num_tried + length <= self._retry[0]
-            if num_tried < self._retry[0] and num_laps < self._retry[1] and not is_too_costly:
+            target, deadline = self._retry
+            # Waiting for peers can use up the credit. Once an iteration was sharded, the measurement is completed anyway.
+            has_started = num_tried + length > target
+            is_too_costly = not (pays or credit or has_started)
+            if num_tried < target and num_laps < deadline and not is_too_costly:
                 return not pays
-            self._length = num_tried - self._retry[0] + length
-            self._since, self._retry = num_laps, None
-        elif shared and whole:
+            self._length = num_tried - target + length
+            self._since = num_laps
+            self._retry = None
+        elif sharded_seconds and replicated_seconds:
             self._lag = 0.0 if pays else max(self._lag, lag)
-            loss = max((slowest / shared if pays else (shared + self._lag / length) / whole) - 1, MIN_LOSS)
+            slowdown = (
+                slowest / sharded_seconds if pays else (sharded_seconds + self._lag / length) / replicated_seconds
+            )
+            loss = max(slowdown - 1, MIN_LOSS)
             pause = max(length, self._length) * loss * (PAUSE if pays else self._backoff)
-            is_affordable = pays or credit > length * min(max(shared - whole, 0.0), whole)
+            is_affordable = pays or credit > length * min(
+                max(sharded_seconds - replicated_seconds, 0.0), replicated_seconds
+            )
             if num_laps >= since + max(pause, self._min_pause) and is_affordable:
                 self._retry = num_tried + length, num_laps + BACKOFF * length + CATCH_UP * pause
                 self._backoff = 1 if pays else min(BACKOFF * self._backoff, PAUSE)

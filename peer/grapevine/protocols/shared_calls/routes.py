@@ -23,7 +23,8 @@ def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[i
     is_streamed = received[close.owners[0]].is_streamed
     for slots in hosts.values():
         owners = [slot for slot in slots if slot in close.owners]
-        gates |= dict.fromkeys(slots, min(owners or slots, key=lambda slot: (statuses[slot].is_secondary, slot)))
+        node_leader = min(owners or slots, key=lambda slot: (statuses[slot].is_secondary, slot))
+        gates |= dict.fromkeys(slots, node_leader)
         if is_streamed and len(owners) > 1 and all(received[slot].group_size == len(owners) for slot in owners):
             grouped += owners
     # Only the gRPC path can quantize to int8, and deliver the result to peers without a shard.
@@ -36,7 +37,8 @@ def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[i
 def group_obstacle(close: Close, received: Mapping[int, Shards]) -> str:
     """Return why `--trusted-network` can't work for this all-reduce, or "" if it can or no peer uses the option."""
     offers = {slot: offer for slot in close.owners if (offer := received[slot].offer) is not None}
-    if offers and (others := {*close.owners} - offers.keys()):
+    others = {*close.owners} - offers.keys()
+    if offers and others:
         return f"peer {min(others)} was started without it"
     devices = {offer.device for offer in offers.values()}
     return "the devices of the peers have no common backend" if len(devices) > 1 or "" in devices else ""
@@ -48,7 +50,8 @@ def _plan_group(close: Close, received: Mapping[int, Shards]) -> GroupPlan | Non
     states = {offer.state for offer in offers.values()}
     if not offers or "unavailable" in states or group_obstacle(close, received):
         return None
-    hosts, number = {slot: offer.host for slot, offer in offers.items()}, offers[min(offers)].number
+    hosts = {slot: offer.host for slot, offer in offers.items()}
+    number = offers[min(offers)].number
     if any((offer.number, offer.size) != (number, len(offers)) for offer in offers.values()):
         return GroupPlan(close.step, hosts)
     items = tuple(item for offer in offers.values() for item in offer.items)
@@ -57,11 +60,14 @@ def _plan_group(close: Close, received: Mapping[int, Shards]) -> GroupPlan | Non
 
 def is_valid(route: Route, close: Close) -> bool:
     """Return whether every participant has a node leader, and the node leader of every contributor is itself a contributor."""
-    gates, owners = route.gates, close.owners
+    gates = route.gates
+    owners = close.owners
     if route.group is not None and not route.group.hosts.keys() == gates.keys() == {*owners}:
         return False
-    has_gates = gates.keys() == {*close.weights, *close.receivers} and all(gates.get(g) == g for g in gates.values())
-    return has_gates and bool(owners) and {*route.grouped, *(gates[slot] for slot in owners)} <= {*owners}
+    has_node_leaders = gates.keys() == {*close.weights, *close.receivers} and all(
+        gates.get(g) == g for g in gates.values()
+    )
+    return has_node_leaders and bool(owners) and {*route.grouped, *(gates[slot] for slot in owners)} <= {*owners}
 
 
 def role_of(slot: int, route: Route, close: Close) -> Role:
@@ -77,13 +83,19 @@ def role_of(slot: int, route: Route, close: Close) -> Role:
     return "gate" if route.gates[slot] == slot else "member"
 
 
-def senders_of(gate: int, route: Route, close: Close) -> list[int]:
+def senders_of(node_leader: int, route: Route, close: Close) -> list[int]:
     """Return the peers whose vectors the node leader's daemon reduces."""
-    return [slot for slot in close.owners if route.gates[slot] == gate and (slot == gate or slot not in route.grouped)]
+    return [
+        slot
+        for slot in close.owners
+        if route.gates[slot] == node_leader and (slot == node_leader or slot not in route.grouped)
+    ]
 
 
-def between_gates(route: Route, close: Close) -> Close:
+def between_node_leaders(route: Route, close: Close) -> Close:
     """Return the all-reduce restricted to the node leaders."""
     gates = sorted({*route.gates.values()})
-    weights = {gate: 1.0 for gate in gates if gate in close.owners}
-    return close._replace(weights=weights, receivers=tuple(gate for gate in gates if gate not in weights))
+    weights = {node_leader: 1.0 for node_leader in gates if node_leader in close.owners}
+    return close._replace(
+        weights=weights, receivers=tuple(node_leader for node_leader in gates if node_leader not in weights)
+    )

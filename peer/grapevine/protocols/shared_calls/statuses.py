@@ -31,13 +31,14 @@ class Publisher:
         self._steady: tuple[int, ...] = ()  # at the last status
         self._refresh_at = -math.inf
 
-    def hurry(self) -> None:
+    def publish_soon(self) -> None:
         """Make the next status due immediately."""
         self.due_at = self._refresh_at = -math.inf
 
     def publish(self, status: Status, peers: Peers, now: float) -> list[tuple[int, Status]]:
         """Return the (receiver, status) pairs to send now, and schedule the next heartbeat."""
-        slot, others = self._slot, peers.live(now)
+        slot = self._slot
+        others = peers.live(now)
         leader = min([slot, *others])
         status = status._replace(leader=-1 if peers.is_overdue(leader, now) else leader)
         steady: tuple[int, ...] = ()
@@ -53,5 +54,7 @@ class Publisher:
             quiet |= self.reached & {leader, *steady}
         else:
             self._refresh_at = now + STEADY_SECONDS
-        self.due_at, self.reached, self._steady = now + STATUS_SECONDS, set(), steady
+        self.due_at = now + STATUS_SECONDS
+        self.reached = set()
+        self._steady = steady
         return [(peer, status) for peer in peers.links - quiet]

@@ -29,7 +29,7 @@ class Verdict(NamedTuple):
 
     is_sharded: bool
     pays: bool
-    is_doubtful: bool = False
+    is_speculative: bool = False
     slowdown: float = 1.0
 
 
@@ -41,18 +41,20 @@ class StepChoice:
 
     def decide(self, step: StepCost, kinds: Mapping[int, Verdict]) -> Mapping[int, Verdict]:
         """Return the final decision for each call signature of a step, given the decisions from their own timings."""
-        whole, sharded, retries = step.replicated_seconds, step.sharded_seconds, self._retries
-        if not (kinds and whole):
+        replicated = step.replicated_seconds
+        sharded = step.sharded_seconds
+        retries = self._retries
+        if not (kinds and replicated):
             return kinds
-        has_waited_in_vain = not sharded and not (retries.pays and (step.credit or step.num_sharded))
-        if has_waited_in_vain or all(each.is_doubtful for each in kinds.values()):
-            sharded = max(sharded, whole / MARGIN)
+        never_started_sharding = not sharded and not (retries.pays and (step.credit or step.num_sharded))
+        if never_started_sharding or all(each.is_speculative for each in kinds.values()):
+            sharded = max(sharded, replicated / MARGIN)
         if not sharded:
             return kinds
-        slowest = whole * max(each.slowdown for each in kinds.values())
+        slowest = replicated * max(each.slowdown for each in kinds.values())
         # If one pass covers the entire model, a first slowdown is often noise, and the potential speedup is large.
         credit = math.inf if len(kinds) == 1 and not retries.pays and retries.is_first_retry else step.credit
-        is_sharded = retries.shares(step.num_steps, step.num_sharded, sharded, whole, slowest, 0.0, credit)
+        is_sharded = retries.shares(step.num_steps, step.num_sharded, sharded, replicated, slowest, 0.0, credit)
         chosen = {kind for kind, each in kinds.items() if each.pays}
         if is_sharded and retries.pays and chosen and len(kinds) > 1:
             return kinds
