@@ -1,4 +1,4 @@
-"""Runs the protocol of shared calls (protocols/shared_calls) for one script: it connects it with the links, the script and the clock."""
+"""Connects the default engine's protocol (protocols/shared_calls) to the network, the clock and one script."""
 
 from __future__ import annotations
 
@@ -31,20 +31,34 @@ from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
 
-#: A larger reply is sent by a thread, because a script that is paused would otherwise stop the daemon.
+#: Larger replies are sent from a thread, because a suspended script would otherwise block the daemon.
 INLINE_BYTES: Final = 1 << 15
-#: A state is kept for so many seconds, and then as long as a machine copies one.
+#: A saved training state is kept for this many seconds, and beyond that while any peer is downloading a state.
 STATE_SECONDS: Final = 5.0
-#: The round trip to the leader is the shortest of so many last ones, because one that spans a pause says nothing about the link.
+#: The round-trip time to the leader is the minimum of this many recent measurements, which filters out those that span a pause.
 NUM_DELAYS: Final = 3
 MAX_DELAY_SECONDS: Final = 2.0
 
 
 class CallDriver:
-    """All methods run on the event loop.
+    """Does the I/O for one peer's `Member`: it feeds in events, sends the resulting messages, and executes the actions.
 
-    neighbors: the other scripts of this daemon, which need no network. addresses: of all peers. on_totals: gets what the script has
-    computed before and now. state: the last one that the script has saved for another machine."""
+    All public methods run on the event loop.
+
+    Args:
+        member: The protocol state peer.
+        transport: The connections to other peers.
+        neighbors: The drivers of this daemon by peer id, which are reached without the network. This driver adds itself.
+        addresses: The addresses of all peers.
+        on_totals: Called with the script's previous and current totals.
+        changes: Logs changes of the leader and the plan.
+
+    Attributes:
+        totals: The script's latest totals.
+        state: The training state that the script last saved, for another peer or a checkpoint.
+        checkpoints: Set by the caller if checkpoints are enabled.
+        sums: Performs the large all-reduces.
+    """
 
     def __init__(
         self,
@@ -63,8 +77,9 @@ class CallDriver:
         self._transport = transport
         self._neighbors = neighbors
         self._addresses = addresses
-        self._on_totals, self._changes = on_totals, changes
-        self._events = asyncio.get_running_loop()
+        self._on_totals = on_totals
+        self._changes = changes
+        self._event_loop = asyncio.get_running_loop()
         self._script: ScriptSocket | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
         self.sums = CallSums(
@@ -85,7 +100,7 @@ class CallDriver:
     async def resume(self) -> None:
         """Continue from the newest of `checkpoints`, if any. Call this before `serve`. Raises ConfigError."""
         if self.checkpoints is not None:
-            await self.checkpoints.resume(self.member, self._store)
+            await self.checkpoints.resume(self.member, self._store_state)
 
     def serve(self, script: Connection) -> None:
         """Answer the requests of the script from now on."""
@@ -93,12 +108,12 @@ class CallDriver:
         self._script.listen(decode, self._on_request, self.close)
 
     def close(self) -> None:
-        """Take part no longer."""
+        """Leave the cluster, and release all resources."""
         if self._is_closed:
             return
         self.sums.leave_stream()
-        self.member.leave(self._events.time())
-        self._carry_out()
+        self.member.leave(self._event_loop.time())
+        self._flush()
         self._is_closed = True
         self._neighbors.pop(self.member.slot, None)
         if self._script is not None:
@@ -113,8 +128,9 @@ class CallDriver:
             remove_file(file)
 
     def parts(self) -> dict[int, float]:
-        """Return which part of the largest call each machine computes."""
-        costs, teams = self.member.status.costs, self.member.plan.teams
+        """Return each peer's fraction of the batch in the most expensive sharded forward pass."""
+        costs = self.member.status.costs
+        teams = self.member.plan.teams
         kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].whole_seconds, default=None)
         return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
 
@@ -122,13 +138,13 @@ class CallDriver:
 
     def link_up(self, peer: int) -> None:
         if not self._is_closed:
-            self.member.link_up(peer, self._events.time())
-            self._carry_out()
+            self.member.link_up(peer, self._event_loop.time())
+            self._flush()
 
     def link_down(self, peer: int) -> None:
         if not self._is_closed:
-            self.member.link_down(peer, self._events.time())
-            self._carry_out()
+            self.member.link_down(peer, self._event_loop.time())
+            self._flush()
 
     def receive(self, peer: int, data: bytes) -> str:
         """Handle a message of another peer. Return "" if it is valid, otherwise what is wrong with it."""
@@ -142,10 +158,11 @@ class CallDriver:
         if not self._is_closed:
             if isinstance(message, Measure) or (isinstance(message, Probe) and not message.num_left):
                 self.member.peers.waited = waited_seconds()
-            self.member.receive(peer, message, self._events.time())
-            self._carry_out()
+            self.member.receive(peer, message, self._event_loop.time())
+            self._flush()
 
     def _on_request(self, ask: Message) -> None:
+        """Handle a message from the script: map the files that it names, and pass it on to the protocol."""
         if isinstance(ask, Progress):
             self.sums.fill(ask)
             return
@@ -155,22 +172,25 @@ class CallDriver:
         if ask.vector:
             self.sums.memory = take_bytes(ask.vector)
         if ask.saved:
-            self.state, self._saved_at = take_bytes(ask.saved), self._events.time()
+            self.state = take_bytes(ask.saved)
+            self._saved_at = self._event_loop.time()
         if ask.totals is not None:
             before, self.totals = self.totals, ask.totals
             self._on_totals(before, ask.totals)
         self.sums.forget_before(ask.position)
         if self.checkpoints is not None and ask.until == "end" and not self.member.status.has_ended:
             self.member.request_state()
-        self.member.ask(ask, self._events.time())
-        self._carry_out()
+        self.member.ask(ask, self._event_loop.time())
+        self._flush()
 
     def _tick(self) -> None:
-        now, peers = self._events.time(), self.member.peers
+        """Refresh the round-trip times, free an expired state, and run the timers of checkpoints and the protocol."""
+        now = self._event_loop.time()
+        peers = self.member.peers
         self._timer = None
         peers.local = set(self._neighbors)
         leader = peers.leader(now)
-        self._changes.see_leader(leader, self.totals.steps)
+        self._changes.report_leader(leader, self.totals.steps)
         delay = getattr(self._transport.traffic().get(leader), "round_trip_seconds", math.nan)
         if not math.isnan(delay) and delay not in self._delays:
             self._delays.append(delay)
@@ -181,30 +201,35 @@ class CallDriver:
         if self.checkpoints is not None:
             self.checkpoints.tick(self.member, now)
         self.member.tick(now)
-        self._carry_out()
+        self._flush()
 
     # actions
 
-    def _carry_out(self) -> None:
+    def _flush(self) -> None:
+        """Send the protocol's pending messages, execute its actions, and schedule the next tick."""
         member = self.member
-        messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
-        encoded: dict[int, bytes] = {}
+        messages, member.outbox = member.outbox, []
+        actions, member.actions = member.actions, []
+        encoded: dict[int, bytes] = {}  # a broadcast is encoded only once
         for peer, message in messages:
             if (neighbor := self._neighbors.get(peer)) is not None:
-                self._events.call_soon(neighbor._receive, member.slot, message)
+                self._event_loop.call_soon(neighbor._receive, member.slot, message)
             else:
-                self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
+                if id(message) not in encoded:
+                    encoded[id(message)] = encode(message)
+                self._transport.send(peer, encoded[id(message)])
         for action in actions:
-            self._act(action)
-        self._events.call_soon(member.trim)  # after the neighbors have answered their scripts
-        self._changes.see_plan(member.plan, member.status.costs, self.totals.steps)
+            self._execute(action)
+        self._event_loop.call_soon(member.trim)  # after the neighbors have answered their scripts
+        self._changes.report_plan(member.plan, member.status.costs, self.totals.steps)
         if self._timer is None or member.next_at < self._due_at:
             if self._timer is not None:
                 self._timer.cancel()
             self._due_at = member.next_at
-            self._timer = self._events.call_later(max(member.next_at - self._events.time(), 0.001), self._tick)
+            self._timer = self._event_loop.call_later(max(member.next_at - self._event_loop.time(), 0.001), self._tick)
 
-    def _act(self, action: Action) -> None:
+    def _execute(self, action: Action) -> None:
+        """Execute one action of the protocol, in the background if it could block."""
         match action:
             case Reduce(_, close, route, can_take_part=False):
                 self.sums.refuse(close, route)
@@ -232,17 +257,19 @@ class CallDriver:
         task.add_done_callback(self._tasks.discard)
 
     async def _reduce(self, reduce: Reduce, host: HostSum | None) -> None:
+        """Wait for an all-reduce, and notify the protocol even if it failed."""
         self.member.peers.num_transfers += 1
         try:
             if host is not None:
                 await self.sums.add_up(host, reduce.position, reduce.close, reduce.route)
-        except Exception:  # the script then computes the sum itself
+        except Exception:  # the script then computes the result itself
             log.exception("peer %d can't all-reduce a vector", self.member.slot)
         self.member.peers.num_transfers -= 1
-        self.member.reduced(reduce.position, self._events.time())
-        self._carry_out()
+        self.member.reduced(reduce.position, self._event_loop.time())
+        self._flush()
 
     async def _download(self, download: Download) -> None:
+        """Download another peer's training state to a file, and notify the protocol even if that failed."""
         file = ""
         try:
             if (neighbor := self._neighbors.get(download.donor)) is not None and neighbor.state is not None:
@@ -250,17 +277,18 @@ class CallDriver:
             else:
                 async with self._transport.donor(self._addresses[download.donor], download.donor) as donor:
                     content = memoryview(await donor.complete_snapshot(2 * download.num_bytes, of_script=True))
-            file = str(await asyncio.to_thread(self._store, content))
+            file = str(await asyncio.to_thread(self._store_state, content))
         except (PeerUnreachable, OSError, KeyError) as error:
             log.warning("peer %d can't copy the state of peer %d: %s", self.member.slot, download.donor, error)
         except Exception:  # the script, and perhaps all others, wait for the end of this copy
             log.exception("peer %d can't copy the state of peer %d", self.member.slot, download.donor)
-        self.member.downloaded(file, self._events.time())
-        self._carry_out()
+        self.member.downloaded(file, self._event_loop.time())
+        self._flush()
 
-    def _store(self, content: memoryview) -> Path:
+    def _store_state(self, content: memoryview) -> Path:
+        """Write a training state to a temporary file for the script, and delete all but the two newest of these files."""
         path = make_file(content.nbytes)
-        for old in self._files[:-1]:  # the script has not taken it if it has sent another request meanwhile
+        for old in self._files[:-1]:  # left over if the script sent another request instead of loading it
             remove_file(old)
         self._files = [*self._files[-1:], path]
         path.write_bytes(content)

@@ -43,7 +43,11 @@ ADVICE: Final = "Free some space, or set TMPDIR to a folder on a larger disk"
 
 
 class LogStore:
-    """The `Store` of a daemon. It creates its file at the first write."""
+    """An SQLite implementation of `Store`. The database file is created at the first write.
+
+    Args:
+        window_bytes: How many bytes of the newest large values to keep in each retention tier.
+    """
 
     def __init__(self, window_bytes: int = WINDOW_BYTES) -> None:
         self.end = b""
@@ -53,6 +57,7 @@ class LogStore:
 
     @cached_property
     def _folder(self) -> str:
+        """The first writable temporary folder that is backed by a disk, or else the default one."""
         choices = tempfile.gettempdir(), "/var/tmp", os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
         return next((each for each in choices if os.access(each, os.W_OK) and not is_in_memory(each)), choices[0])
 
@@ -69,7 +74,10 @@ class LogStore:
         return database
 
     def append(self, records: Sequence[Record]) -> None:
-        stops, entries, large = self._stops.copy(), [], []
+        """Add records and drop expired large values, in one transaction. Raises OSError, also if the disk is almost full."""
+        stops = self._stops.copy()
+        entries = []
+        large = []
         for key, seconds, gap, tier, brief, full in records:
             if full:
                 stops[tier] += len(full)
@@ -78,7 +86,8 @@ class LogStore:
             entries.append((bytearray(key), seconds, gap, tier, stops[tier] if full else 0, bytearray(brief)))
         expired = [(tier, stop - self._window_bytes) for tier, stop in stops.items()]
         try:
-            if (disk := shutil.disk_usage(self._folder)).free < min(RESERVE_BYTES, disk.total // 10):
+            disk = shutil.disk_usage(self._folder)
+            if disk.free < min(RESERVE_BYTES, disk.total // 10):
                 raise OSError(errno.ENOSPC, "the disk is almost full")
             with self._database as database:
                 database.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", entries)
@@ -86,7 +95,8 @@ class LogStore:
                 database.executemany("DELETE FROM large WHERE tier = ? AND stop <= ?", expired)
         except (OSError, sqlite3.Error) as error:
             raise self._failure(error) from None
-        self.end, self._stops = records[-1].key, stops
+        self.end = records[-1].key
+        self._stops = stops
 
     def records(self, first: bytes, last: bytes) -> Iterator[Record]:
         return map(Record._make, self._select(RECORDS, first, last))
@@ -102,6 +112,7 @@ class LogStore:
             raise self._failure(error) from None
 
     def _failure(self, error: Exception) -> OSError:
+        """Convert an error to OSError, and print a warning the first time."""
         reason = str(getattr(error, "strerror", error))
         if not self._has_warned:
             self._has_warned = True

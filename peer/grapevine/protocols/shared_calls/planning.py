@@ -1,7 +1,10 @@
-"""Calculates from measured times which machines share which kind of call.
+"""Plans which forward passes are sharded, and across which peers.
 
-A call is shared unless that can't pay even at best. Then measured times decide: those of whole steps (step_choice.py), and its own
-(retries.py)."""
+An optimistic cost model first rules out the call signatures that sharding can't speed up. For the rest, measured times decide: those of
+entire steps (step_choice.py), and those of each call signature (retries.py).
+
+A team maps the peers that shard a pass to their throughput. A secondary is an additional peer on a host, besides the primary.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,22 @@ from grapevine.protocols.shared_calls.messages import Cost, Division, Obstacle, 
 from grapevine.protocols.shared_calls.retries import MARGIN, Retries
 from grapevine.protocols.shared_calls.step_choice import StepChoice, Verdict
 
-#: No exchange takes less than so many seconds besides the round trip.
+#: The minimum overhead of a collective operation, in addition to the round-trip time.
 EXCHANGE_SECONDS: Final = 0.002
 #: A shard may exceed `Cost.max_rows` by this factor, because its size is rounded.
 ROUNDING: Final = 1.25
-#: The shards change if a call would otherwise take so much longer, as a fraction.
+#: Shards are rebalanced if a pass would otherwise be slower by this fraction.
 IMBALANCE: Final = 0.04
-#: Further processes of a host keep running only for evaluations if these take at least this fraction of the time.
+#: If only evaluations are worth sharding, they must take this fraction of the time to keep the secondaries running.
 EVALUATION_SHARE: Final = 0.2
 
 
 class History:
-    """The leader's earlier decisions.
+    """The planner's state between two plans.
 
     Attributes:
-        kinds: The teams and the retries of each kind of call.
-        steps: The choice for whole steps.
+        kinds: The shard balancer and the retry policy of each call signature.
+        steps: The choice between sharded and replicated steps.
     """
 
     def __init__(self) -> None:
@@ -40,8 +43,13 @@ class History:
 
 
 class Network(NamedTuple):
-    """delay: the round trip to each machine. result_rate: bytes per second of an all-gather. gradient_rate: of an all-reduce. They are
-    infinite unless a link is known to be slow."""
+    """The network parameters of the cost model. Both rates are infinite unless a link is known to be slow.
+
+    Attributes:
+        delay: The round-trip time to each peer, in seconds.
+        result_rate: The throughput of an all-gather of outputs, in bytes per second.
+        gradient_rate: The throughput of an all-reduce of gradients, in bytes per second.
+    """
 
     delay: Mapping[int, float]
     result_rate: float
@@ -49,15 +57,15 @@ class Network(NamedTuple):
 
 
 def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
-    """Return how many of the rows each machine computes. Machines without rows are left out."""
-    return dict(_divided(tuple(sorted(speeds.items())), rows, min_rows))
+    """Split a batch of `rows` samples by the peers' speeds, and return the shard sizes. Peers without samples are omitted."""
+    return dict(_cached_shard_sizes(tuple(sorted(speeds.items())), rows, min_rows))
 
 
 @lru_cache(maxsize=256)
-def _divided(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
+def _cached_shard_sizes(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
     parts = divide(dict(speeds), rows, min_rows)
-    counts = {machine: len(range(rows)[part.of(rows)]) for machine, part in parts.items()}
-    return {machine: count for machine, count in counts.items() if count}
+    counts = {peer: len(range(rows)[part.of(rows)]) for peer, part in parts.items()}
+    return {peer: count for peer, count in counts.items() if count}
 
 
 def make_plan(
@@ -67,15 +75,23 @@ def make_plan(
     before: Plan,
     history: History,
 ) -> Plan:
-    """Return the next plan. statuses: of all machines that run their script. ready: those that are in step. Teams that are almost as good
-    as the best ones stay as they were. history: this function updates it."""
+    """Return the next sharding plan. An existing team is kept if it is almost as fast as the best one.
+
+    Args:
+        statuses: The statuses of all peers whose script is running.
+        ready: The peers that are up to date and can take shards.
+        network: The measured latency and bandwidth.
+        before: The previous plan.
+        history: The planner's state, which is updated in place.
+    """
     candidates, obstacles = _find_candidates(statuses, network, before, history)
     step = min(statuses.values(), key=_rank_steps, default=Status()).step
     in_step = {kind: each.verdict for kind, each in candidates.items() if each.call.cost.is_in_step}
     verdicts = {kind: each.verdict for kind, each in candidates.items()} | {**history.steps.decide(step, in_step)}
     wanted = {kind for kind, verdict in verdicts.items() if verdict.is_sharded or verdict.pays}
-    # For a short evaluation, further processes would have to repeat all steps beside the first one.
-    is_worth = bool(wanted & in_step.keys() if step.num_steps and step.evaluation < EVALUATION_SHARE else wanted)
+    # A short evaluation does not justify secondaries, because they would have to replicate all steps alongside the primary.
+    is_evaluation_short = step.num_steps and step.evaluation < EVALUATION_SHARE
+    is_worth = bool(wanted & in_step.keys() if is_evaluation_short else wanted)
     if not is_worth:
         ready = [slot for slot in ready if not statuses[slot].is_secondary]
     teams: dict[int, dict[int, float]] = {}
@@ -94,123 +110,143 @@ def make_plan(
 
 
 def _rank_steps(status: Status) -> tuple[bool, bool, float]:
-    """Rank the machine first that would end a step first alone."""
+    """Return the sort key for choosing the baseline: the up-to-date primary with the fastest replicated step."""
     return not (status.is_exact and status.is_near), status.is_secondary, status.step.replicated_seconds or math.inf
 
 
 def _find_candidates(
     statuses: Mapping[int, Status], network: Network, before: Plan, history: History
 ) -> tuple[dict[int, _Candidate], dict[int, Obstacle]]:
-    """Return (the kinds of calls that can pay at best, the obstacles of the others)."""
+    """Return the call signatures that sharding could speed up, and the bottlenecks of the others."""
     candidates: dict[int, _Candidate] = {}
     obstacles: dict[int, Obstacle] = {}
     kinds = {kind for status in statuses.values() for kind in status.costs}
     for kind in history.kinds.keys() - kinds:
         del history.kinds[kind]
     for kind in sorted(kinds):
-        costs = {machine: cost for machine, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
+        costs = {peer: cost for peer, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
         if not costs:
             continue
-        call = _Call(costs, statuses, network)
-        cost, limit = call.cost, (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
+        call = _CostModel(costs, statuses, network)
+        cost = call.cost
+        limit = (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
         _, retries = history.kinds.setdefault(kind, (Divisions(IMBALANCE), Retries()))
-        best, shared, obstacle = call.best_team(statuses), cost.shared_seconds, cost.obstacle
-        if is_doubtful := not best or call.seconds(best) > limit:
-            # Further processes rest now and measure nothing. So a retry takes them for as fast as the first one.
+        best = call.best_team(statuses)
+        sharded_seconds = cost.shared_seconds
+        obstacle = cost.obstacle
+        is_speculative = not best or call.seconds(best) > limit
+        if is_speculative:
+            # Idle secondaries take no new measurements, so a retry assumes that they are as fast as the primary.
             secondaries = {
                 slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_secondary
             }
-            hoped, obstacle = _Call(costs | secondaries, statuses, network), call.obstacle()
-            if not (best := hoped.best_team(statuses)) or hoped.seconds(best) > limit:
+            optimistic = _CostModel(costs | secondaries, statuses, network)
+            obstacle = call.obstacle()
+            best = optimistic.best_team(statuses)
+            if not best or optimistic.seconds(best) > limit:
                 obstacles[kind] = obstacle
                 continue
-            call, shared = hoped, max(call.seconds(best), cost.whole_seconds / MARGIN)
+            sharded_seconds = max(call.seconds(best), cost.whole_seconds / MARGIN)
+            call = optimistic
         slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
         lag = max(
             0.0 if statuses[slot].is_secondary else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
             for slot, each in costs.items()
         )
-        is_sharded = retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag)
-        verdict = Verdict(is_sharded, retries.pays, is_doubtful, slowest / (cost.whole_seconds or 1.0))
+        is_sharded = retries.shares(cost.num_laps, cost.num_shared, sharded_seconds, cost.whole_seconds, slowest, lag)
+        verdict = Verdict(is_sharded, retries.pays, is_speculative, slowest / (cost.whole_seconds or 1.0))
         candidates[kind] = _Candidate(call, best, limit, obstacle, verdict)
     return candidates, obstacles
 
 
 class _Candidate(NamedTuple):
-    """A kind of call that can pay at best.
+    """A call signature that sharding could speed up, according to the cost model.
 
     Attributes:
-        best: Its team if all machines are ready.
-        limit: The seconds that a sharded call may take.
-        obstacle: The reason to report if it is replicated.
-        verdict: From its own times.
+        call: Its cost model.
+        best: Its team if all peers are ready.
+        limit: The seconds that a sharded pass may take.
+        obstacle: The bottleneck to report if it is replicated.
+        verdict: The decision from its own timings, before step times are considered.
     """
 
-    call: _Call
+    call: _CostModel
     best: dict[int, float]
     limit: float
     obstacle: Obstacle
     verdict: Verdict
 
 
-class _Call:
-    """One kind of call. A machine that has not measured it counts as an average one. cost: of the machine that would end first alone."""
+class _CostModel:
+    """Estimates the duration of a sharded pass for one call signature. A peer without measurements counts as average.
+
+    Attributes:
+        cost: The baseline: the measurements of the peer that would be fastest alone.
+    """
 
     def __init__(self, costs: Mapping[int, Cost], statuses: Mapping[int, Status], network: Network) -> None:
-        def rank(machine: int) -> tuple[bool, bool, float]:
-            status = statuses[machine]
-            return not (status.is_exact and status.is_near), status.is_secondary, costs[machine].whole_seconds
+        def rank(peer: int) -> tuple[bool, bool, float]:
+            status = statuses[peer]
+            return not (status.is_exact and status.is_near), status.is_secondary, costs[peer].whole_seconds
 
         self.cost = cost = costs[min(costs, key=rank)]
         self._network = network
         mean = sum(each.rate for each in costs.values()) / len(costs)
-        self._rates = {machine: costs[machine].rate if machine in costs else mean for machine in statuses}
-        self._max_rows = {machine: each.max_rows for machine, each in costs.items() if 0 < each.max_rows < cost.rows}
+        self._rates = {peer: costs[peer].rate if peer in costs else mean for peer in statuses}
+        self._max_rows = {peer: each.max_rows for peer, each in costs.items() if 0 < each.max_rows < cost.rows}
 
-    def best_team(self, machines: Collection[int]) -> dict[int, float]:
-        fastest = sorted(machines, key=lambda machine: (-self._rates[machine], machine))
+    def best_team(self, peers: Collection[int]) -> dict[int, float]:
+        """Return the best team of the n fastest peers, for any n of at least 2. It is empty if there are too few peers."""
+        fastest = sorted(peers, key=lambda peer: (-self._rates[peer], peer))
         teams = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
         return min(teams, key=self._rank, default={})
 
     def _rank(self, team: Mapping[int, float]) -> float:
-        """Like `seconds` without the overlap, so that a link does not hide the differences between teams."""
-        return self._computing(team) + sum(self._communicating(team).values())
+        """Return compute plus communication time. Overlap is ignored, so that a slow link does not hide the differences between teams."""
+        return self._compute_seconds(team) + sum(self._communication_seconds(team).values())
 
-    def _team(self, machines: Collection[int]) -> dict[int, float]:
-        """Return the speeds by which the rows are divided. A machine with little memory counts as a slower one."""
-        rates = {machine: self._rates[machine] for machine in machines}
-        free = sum(rate for machine, rate in rates.items() if machine not in self._max_rows)
-        for machine in rates.keys() & self._max_rows.keys() if free else ():
-            most = self._max_rows[machine]
-            rates[machine] = min(rates[machine], free * most / (self.cost.rows - most))
+    def _team(self, peers: Collection[int]) -> dict[int, float]:
+        """Return the speeds that determine the shard sizes. A peer that is low on memory counts as slower, so that its shard fits."""
+        rates = {peer: self._rates[peer] for peer in peers}
+        unconstrained_rate = sum(rate for peer, rate in rates.items() if peer not in self._max_rows)
+        if unconstrained_rate:
+            for peer in rates.keys() & self._max_rows.keys():
+                capacity = self._max_rows[peer]
+                rates[peer] = min(rates[peer], unconstrained_rate * capacity / (self.cost.rows - capacity))
         return rates
 
     def seconds(self, team: Mapping[int, float]) -> float:
-        """Return how long the call takes at least if its rows are divided by these speeds. Gradients can travel meanwhile."""
-        parts = self._communicating(team)
-        return max(self._computing(team), parts["gradients"]) + parts["short"] + parts["results"]
+        """Return a lower bound for the duration of a sharded pass. The gradient all-reduce overlaps with computation."""
+        parts = self._communication_seconds(team)
+        return max(self._compute_seconds(team), parts["gradients"]) + parts["short"] + parts["results"]
 
     def excess(
         self, team: Mapping[int, float], best: Mapping[int, float], ready: Collection[int], limit: float
     ) -> float:
-        """Return the fraction by which a team is slower than the best one. Infinite: it is not ready, needs more seconds than the limit,
-        or is clearly slower with other machines."""
+        """Return the fraction by which `team` is slower than `best`.
+
+        The result is infinite if the team must be replaced: a member is not ready, the team needs more than `limit` seconds, or a different
+        set of peers is clearly faster.
+        """
         if not team.keys() <= set(ready) or self.seconds(team) > limit:
             return math.inf
         excess = self._rank(team) / self._rank(best) - 1
         return excess if excess <= IMBALANCE or team.keys() == best.keys() else math.inf
 
-    def _computing(self, team: Mapping[int, float]) -> float:
+    def _compute_seconds(self, team: Mapping[int, float]) -> float:
+        """Return the compute time of the slowest shard; infinite if a shard does not fit into its peer's memory."""
         rows = max(self.cost.rows, 1)
         division = divide_rows(team, rows, max(self.cost.min_rows, 1))
-        if any(count > ROUNDING * self._max_rows.get(machine, count) for machine, count in division.items()):
+        if any(count > ROUNDING * self._max_rows.get(peer, count) for peer, count in division.items()):
             return math.inf
         work = self.cost.whole_seconds * self.cost.rate
-        return max(work * count / rows / self._rates[machine] for machine, count in division.items())
+        return max(work * count / rows / self._rates[peer] for peer, count in division.items())
 
-    def _communicating(self, team: Collection[int]) -> dict[Obstacle, float]:
-        cost, network = self.cost, self._network
-        delay = max(network.delay.get(machine, 0.0) for machine in team)
+    def _communication_seconds(self, team: Collection[int]) -> dict[Obstacle, float]:
+        """Return the seconds spent on latency ("short"), on the all-gather ("results") and on the all-reduce ("gradients")."""
+        cost = self.cost
+        network = self._network
+        delay = max(network.delay.get(peer, 0.0) for peer in team)
         return {
             "short": cost.num_exchanges * (EXCHANGE_SECONDS + delay),
             "results": cost.result_bytes / network.result_rate,
@@ -218,12 +254,12 @@ class _Call:
         }
 
     def obstacle(self) -> Obstacle:
-        """Return why sharing can't pay."""
+        """Return the bottleneck that keeps sharding from being faster."""
         if self.cost.rows < 2 * self.cost.min_rows:
             return "rows"
         if len(self._rates) < 2:
             return "late"
-        if self._computing(self._rates) > MARGIN * self.cost.whole_seconds:
+        if self._compute_seconds(self._rates) > MARGIN * self.cost.whole_seconds:
             return "slower" if min(self._rates.values()) < max(self._rates.values()) / 2 else "short"
-        costs = self._communicating(self._rates)
+        costs = self._communication_seconds(self._rates)
         return max(costs, key=costs.__getitem__)
