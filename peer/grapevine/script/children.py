@@ -34,8 +34,8 @@ WAITING: Final = ("subprocess", "accelerate.commands.launch")
 FLAGS: Final = ("-u", "-B", "-O", "-OO", "-s")
 MAY_TRAIN: Final = re.compile(r"\.(py|sh)\b|\b(torchrun|accelerate|deepspeed)\b|python\S* (-u )?-m (?!pip\b)")
 NOT_SHARED: Final = (
-    "the script starts a child process ({}); if that trains, its work is not shared, "
-    "so give `grapevine run` the script that trains"
+    "the script starts a child process ({}); training in a child process is not distributed, so pass the training "
+    "script itself to `grapevine run`"
 )
 
 

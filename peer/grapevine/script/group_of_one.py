@@ -71,7 +71,7 @@ def refuse_other_parallelism(model: nn.Module) -> None:
 def _refuse(code: object) -> None:
     if found := OTHER_PARALLELISM.match(_full_name(code)):
         raise ClusterError(
-            f"the model uses {found[0]}, with which machines can't share its work; use DistributedDataParallel or the plain model",
+            f"the model uses {found[0]}, which Grapevine does not support; use DistributedDataParallel or the plain model",
             ExitCode.CONFIG,
         )
 

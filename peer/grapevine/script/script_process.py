@@ -68,8 +68,8 @@ WATCH_SECONDS: Final = 0.25
 #: Tracebacks never contain calls in the files that start the script.
 STARTING: Final = {"<frozen runpy>", runpy.__file__, __file__}
 FIXED_SIZE: Final = (
-    "this error came with the first batch of which this machine got only a part; if the script expects a fixed batch size, use len(batch) "
-    "instead, or --whole-batches"
+    "this error occurred in the first batch of which this peer received only a shard; if the script expects a fixed "
+    "batch size, use len(batch) instead, or add --whole-batches"
 )
 #: How long a failed script waits at most for other hosts to join.
 HOLD_SECONDS: Final = 20.0
@@ -102,7 +102,7 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
     """Print how many steps the machines have made, how fast they were, and where the model is."""
     if cluster.is_alone:
         return
-    for sentence in cluster.summary() or [f"{script} ended without a step that machines could share"]:
+    for sentence in cluster.summary() or [f"{script} ended without a step that Grapevine could distribute"]:
         print_notice(sentence)
     if model is not None:
         print_notice(f"the model is in {model}")
@@ -188,7 +188,7 @@ def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[B
         return 0
     if isinstance(error, SystemExit):
         if isinstance(error, Needless):
-            print_notice("this process ends here, because the first one needs it no longer")
+            print_notice("this process exits here, because the first process no longer needs it")
         elif not isinstance(error.code, int | None):
             print(error.code, file=sys.stderr)  # noqa: T201
         hint(error)

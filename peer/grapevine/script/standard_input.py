@@ -36,7 +36,7 @@ MODES: Final = ("r", "rt", "rb")
 TOO_LATE: Final = (
     "this process is too far behind the first one in reading the standard input; pass large data as a file"
 )
-LOST: Final = "the script has started again, but its standard input was too large to keep; pass large data as a file"
+LOST: Final = "the script restarted, but its standard input was too large to replay; pass large data as a file"
 #: Grapevine replaces these functions later.
 _delete, _move, _make_folder = os.unlink, os.replace, os.mkdir
 

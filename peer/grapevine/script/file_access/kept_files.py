@@ -52,7 +52,7 @@ class KeptFiles(OwnFiles):
         is_older = self.began_at - CLOCK_SECONDS < os.path.getmtime(path) < self._since
         if is_older and not self._has_kept:
             self._has_kept = True
-            print_notice(f"in the skipped steps, earlier files such as {os.fsdecode(path)} stay as they are")
+            print_notice(f"skipped steps do not modify existing files such as {os.fsdecode(path)}")
         return is_older
 
     def write(self, save: Method) -> Method:

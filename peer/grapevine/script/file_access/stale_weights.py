@@ -161,8 +161,7 @@ class StaleWeightGuard(OwnFiles):
                 more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
                 files = ", ".join(names[-MAX_NAMED:]) + more
                 print_notice(
-                    f"not written, because this machine was fast-forwarding, and so {state}: {files}; "
-                    "take them from another machine"
+                    f"not written, because this peer was fast-forwarding, and so {state}: {files}; copy these files from another peer"
                 )
 
     def _withholds(self) -> bool:

@@ -18,8 +18,8 @@ from grapevine.script.state.step_settings import rate_of
 from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 DRIFTED: Final = (
-    "this script had other weights than the common model, and has copied that model; load or change weights, and call the "
-    "optimizers, in the same way on all machines"
+    "this peer's weights differed from the global model, so they were overwritten with it; load or change weights, "
+    "and call the optimizers, in the same way on all peers"
 )
 
 

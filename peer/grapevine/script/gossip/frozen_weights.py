@@ -38,10 +38,10 @@ from grapevine.system.torch_internals import (
 
 #: All private buffers together have a checksum of 16 bits. With a longer one, another site could find a single value by trying all.
 SHORT: Final = 0xFFFF
-CURE: Final = "call torch.manual_seed directly before the script makes its models, and load the same files"
+CURE: Final = "call torch.manual_seed directly before the script creates its models, and load the same files"
 COPIED: Final = (
-    "frozen weights such as {} had other values than on peer {}, so this machine has copied them. If the script has already used them, "
-    "for instance to compute features in advance, " + CURE
+    "frozen weights such as {} differed from those on peer {}, so this peer copied them. If the script already used "
+    "them, for instance to precompute features, " + CURE
 )
 
 
@@ -122,7 +122,7 @@ class FrozenWeights:
             remove_file(Path(message.path))
         for name, tensor, value in zip(names, tensors, values, strict=True):
             if tensor is None or not _can_replace(value, tensor):
-                problem = f"the frozen weight {name} has other values than on peer {message.peer}, and can't be copied"
+                problem = f"the frozen weight {name} differs from that on peer {message.peer}, and can't be copied"
                 raise ClusterError(f"{problem}; {CURE}", ExitCode.REFUSED)
             overwrite(tensor, value)
         if not self._has_warned:

@@ -41,17 +41,17 @@ from grapevine.system.own_process import print_notice, print_warning
 
 #: After the end of the others, a loop skips steps until it has twice as many as they had, plus so many. It may wait for a certain loss.
 SPARE_STEPS: Final = 100
-ENDLESS: Final = "the other machines have ended, but this training loop does not end with their mean model"
+ENDLESS: Final = "the other peers finished, but this training loop keeps running even with their averaged model"
 UNTRAINED: Final = (
-    "this process has not trained, because its loop has ended in the steps that the run had made already; the script has got the mean "
-    "model, but no file from inside its loop has it"
+    "this peer did not train, because its loop ended within the steps that the run had already completed; the script "
+    "received the averaged model, but files saved inside the loop do not contain it"
 )
 OTHER_MODEL: Final = (
-    "gossip can't mix new tensors that are no nn.Parameter, nor weights whose shapes change inside the loop"
+    "gossip can't average new tensors that are not an nn.Parameter, or weights whose shapes change inside the loop"
 )
 UNNOTICED: Final = (
-    "the script has ended inside its training loop, or a debugger has hidden the end of this loop; so it has kept the model of this "
-    "machine, not the mean of all"
+    "the script ended inside its training loop, or a debugger hid the end of the loop, so it kept this peer's local "
+    "model instead of the averaged model"
 )
 
 
@@ -192,7 +192,7 @@ class GossipLoop:
             for each in script.mixed.averaged.missing:
                 print_warning(each.sentence(has_ended=True))
         if num_lost := script.mixed.averaged.num_lost:
-            print_warning(f"the mean model lacks the last steps of {num_lost} of the machines, which were lost")
+            print_warning(f"the averaged model lacks the last steps of {num_lost} lost peer(s)")
 
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the cluster. is_complete: whether the script has ended normally."""
@@ -313,11 +313,12 @@ class GossipLoop:
         self._daemon.can_go_on, self._files.began_at = True, script.mixed.began_at
         if script.mixed.position == LATER_PHASE:
             print_notice(
-                "the run is in a later phase; the script skips the steps before it, so its figures for them are wrong"
+                "the run is in a later phase; the script skips the steps before it, so the metrics that it reports for them are wrong"
             )
         elif script.mixed.position:
             print_notice(
-                f"the run is at step {script.mixed.position}; the script skips the steps before it, so its figures for them are wrong"
+                f"the run is at step {script.mixed.position}; the script skips the steps before it, so the metrics that it "
+                "reports for them are wrong"
             )
 
     def _join(self) -> Participant:
@@ -365,4 +366,4 @@ class GossipLoop:
         if self._script is not None:
             self._script.mixed, self._script.has_mean = Mixed(), False
         self.batches.use_part(WHOLE, 0)
-        print_warning(f"{reason}; the loop continues without the cluster, with whole batches")
+        print_warning(f"{reason}; the loop continues without the cluster, with full batches")

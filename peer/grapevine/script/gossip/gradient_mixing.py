@@ -13,14 +13,14 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 
 CURE_OF_MIXING: Final = "a faster link, --no-mix-gradients, --local-steps, or --wire-dtype int8"
-NEEDS_LOSS: Final = "{option}: LBFGS needs the exact gradient of its own loss; leave the option out"
+NEEDS_LOSS: Final = "{option}: LBFGS needs the exact gradient of its own loss; remove this option"
 MAY_ADD_NOISE: Final = (
     "{option}: the optimizer {name} changes the weights in its own code, which may clip or add noise for privacy, so its gradients "
     "must not leave this site. Leave out {option} to average models instead, or add --trust-optimizer if {name} adds no noise"
 )
 ONLY_MODELS: Final = (
-    "the optimizer {name} changes the weights in its own code, which may clip or add noise for privacy. So the sites average their "
-    "models instead of their gradients, which costs accuracy if their data differ; add --trust-optimizer if {name} adds no noise"
+    "the optimizer {name} changes the weights in its own code, which may clip or add noise for privacy. So the sites average "
+    "their models instead of their gradients, which costs accuracy on non-IID data; add --trust-optimizer if {name} adds no noise"
 )
 
 

@@ -17,18 +17,21 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 
 PREMATURE: Final = (
-    "the training has not continued: the script has ended after {} steps, but the run is at step {}. The model does not improve in "
-    "skipped steps, so turn early stopping off for them"
+    "training did not resume: the script ended after {} steps, but the run is at step {}. The model does not improve "
+    "in skipped steps, so turn early stopping off for them"
 )
 EARLY_PHASE: Final = (
-    "the script has ended before it has reached the phase in which the run is; start the same script on all machines"
+    "the script ended before it reached the run's current training phase; start the same script on all peers"
 )
-REPLACED: Final = "after its loop, the script has loaded other weights, such as its best checkpoint, in place of the mean of all models"
+REPLACED: Final = (
+    "after its loop, the script replaced the averaged model with other weights, such as its best checkpoint"
+)
 ONE_SITE: Final = (
-    f"{REPLACED}. That is the model of one site; keep the mean, or use ring-all-reduce without --local-steps"
+    f"{REPLACED}. These weights come from one site; keep the averaged model, or use ring-all-reduce without "
+    "--local-steps"
 )
 ALONE: Final = (
-    "this site has made its last steps without the cluster, so its model may have forgotten the data of all others"
+    "this site ran its last steps without the cluster, so its model may have forgotten the data of the other sites"
 )
 
 
@@ -73,10 +76,13 @@ class Outcome:
     def sentences(self, script: Participant, *, is_common: bool) -> list[str]:
         """is_common: whether other machines have ended with the same model."""
         if isinstance(script, CommonSteps):
-            return [f"{REPLACED}; other machines may have chosen another one"] * self.has_replaced
+            return [f"{REPLACED}; other peers may have loaded different weights"] * self.has_replaced
         if self.has_replaced:
-            return [f"{REPLACED}; files from inside the loop have the model of this machine"]
-        mean = "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
+            return [f"{REPLACED}; files saved inside the loop contain this peer's local model"]
+        mean = (
+            "after its loop, the script received the averaged model; metrics and files from inside the loop reflect this "
+            "peer's local model"
+        )
         return [mean] * (script.has_mean and is_common)
 
     def failure(self, script: Participant) -> ClusterError | None:

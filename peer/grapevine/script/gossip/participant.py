@@ -38,7 +38,7 @@ REPORT_SECONDS: Final = 1.0
 PATIENT_SECONDS: Final = 10.0
 #: A line says what the script waits for if a round takes so many seconds.
 SLOW_SECONDS: Final = 60.0
-SLOW_SITE: Final = "waiting for the other machines; a site may validate, restart or be cut off"
+SLOW_SITE: Final = "waiting for the other peers; a site may be validating, restarting or disconnected"
 ONE_RATE: Final = (
     "the learning-rate schedulers of the sites disagree; all use the highest rate, whatever the script prints"
 )
@@ -204,7 +204,7 @@ class Participant(ABC):
         since, self._awaits_reply = since or time.monotonic(), True
         self._daemon.send(request)
         if isinstance(request, Moved) and request.leaves and self._is_silent(PATIENT_SECONDS):
-            print_notice("the training loop has ended; waiting for the other machines, and for the mean of all models")
+            print_notice("the training loop ended; waiting for the other peers and the averaged model")
         num_steps, reply = self._in_round, self._finish_request()
         self._times.add_wait(time.monotonic() - since, num_steps, self.model.vector.nbytes)
         return reply
@@ -262,5 +262,5 @@ class Participant(ABC):
             self.say_once(ONE_RATE)
         if reply.is_over and not was_over:
             print_notice(
-                f"the others have ended their training, so this machine skips its steps after step {self.count.steps}"
+                f"the other peers finished training, so this peer skips its steps after step {self.count.steps}"
             )

@@ -21,32 +21,35 @@ from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import BatchNorm
 
 BATCH_NORM: Final = (
-    "BatchNorm trains with the statistics of each site's own data, so the model loses accuracy if the sites differ much; in that case, add "
-    "--freeze-batch-norm N at all sites, where N is about half of the steps, or use GroupNorm or LayerNorm"
+    "BatchNorm trains with the statistics of each site's own data, so the model loses accuracy on strongly non-IID data; in that "
+    "case, add --freeze-batch-norm N at all sites, where N is about half of the steps, or use GroupNorm or LayerNorm"
 )
 CANNOT_FREEZE: Final = (
     "a BatchNorm layer uses the statistics of each site's own data, and --freeze-batch-norm can't freeze it; set track_running_stats=True, "
     "and keep models that are not trained in eval()"
 )
 FROZEN: Final = (
-    "the statistics of BatchNorm are now frozen; if the loss rises, freeze them later or lower the learning rate"
+    "the BatchNorm statistics are now frozen; if the loss rises, freeze them later or lower the learning rate"
 )
 SITES_DIFFER: Final = (
-    "the data of the sites differ strongly, so the statistics of BatchNorm are frozen after step {}; "
-    "--freeze-batch-norm 0 turns this off"
+    "the sites' data are strongly non-IID, so the BatchNorm statistics are frozen after step {}; --freeze-batch-norm "
+    "0 turns this off"
 )
 NOT_FROZEN: Final = "--freeze-batch-norm had no effect, because no torch.nn BatchNorm layer was trained for {} steps"
 OWN_BUFFERS: Final = (
-    "the buffers of the model differ between the sites, and stay different, because buffers can hold private data; make a random one "
-    "with its own seed, or as nn.Parameter(..., requires_grad=False), which the sites copy"
+    "the buffers of the model differ between the sites, and are not synchronized because they can hold private data; give a "
+    "random buffer its own fixed seed, or make it an nn.Parameter(..., requires_grad=False), which the sites copy"
 )
-ALONE: Final = "the script now trains other parameters, but the scripts of the other machines have ended"
-DIFFERENT: Final = "the machines have ended with different models: "
+ALONE: Final = "the script now trains other parameters, but the other peers already finished"
+DIFFERENT: Final = "the peers ended with different models: "
 #: The causes in `Left`.
 CAUSES: Final = {
-    "phase": "only some scripts have trained a further phase",
-    "trained": "a script has changed the model after the loop, for instance with its own best checkpoint or BatchNorm in train()",
-    "untrained": "the trained weights are equal, but each has its own buffers or untrained weights, such as a moving average",
+    "phase": "only some peers trained an additional phase",
+    "trained": (
+        "a script changed the model after the loop, for instance by loading its own best checkpoint or running BatchNorm "
+        "in train()"
+    ),
+    "untrained": "the trained weights are equal, but each peer has its own buffers or untrained weights, such as a moving average",
 }
 
 
@@ -140,7 +143,7 @@ class Phases:
         if left.difference:
             self.difference = DIFFERENT + CAUSES[left.difference]
         if ended.goes_on and not left.goes_on and self._daemon.is_open:
-            self._daemon.lose(ALONE if left.difference else "the peer of this loop has stopped")
+            self._daemon.lose(ALONE if left.difference else "this peer's daemon stopped")
 
     def _warn(self, sentence: str) -> None:
         if sentence not in self._warned:

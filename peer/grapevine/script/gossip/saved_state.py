@@ -71,7 +71,7 @@ class Received:
                     state = _without_schedules(state, gradients) | {"scalers": []}
                 gradients.restore(state, skips=not is_in_step)
         except (StateError, BadSnapshot, LookupError, TypeError, AttributeError, ValueError) as error:
-            print_warning(f"the optimizers begin without a part of their saved state: {error}")
+            print_warning(f"some of the saved optimizer state could not be restored: {error}")
 
 
 def _without_nan(tree: Any) -> Any:

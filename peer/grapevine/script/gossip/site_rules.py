@@ -33,12 +33,12 @@ TINY_BATCH: Final = (
     "batches or gradient accumulation, and drop_last=True"
 )
 FOLLOWS: Final = (
-    "the largest site makes {0:.3g} times as many steps, so this site contributes a batch to one in {0:.3g} steps and follows the "
-    "common model in between"
+    "the largest site runs {0:.3g} times as many steps, so this site contributes a batch to one in {0:.3g} steps and "
+    "only applies the other sites' updates in between"
 )
 INTERMITTENT: Final = (
-    "an optimizer makes only some of the steps, so a small site can't follow a large one; give all sites equally many batches, with "
-    "RandomSampler(data, num_samples=N) or with other batch sizes"
+    "an optimizer runs in only some of the steps, which is not supported for sites of different sizes; give all sites the same "
+    "number of batches, with RandomSampler(data, num_samples=N) or by adjusting the batch sizes"
 )
 OLD_CHECKPOINT: Final = (
     "a run of an earlier release treats all sites as equally large; if they differ in size, use a new --checkpoint"
@@ -46,25 +46,28 @@ OLD_CHECKPOINT: Final = (
 IGNORED: Final = (
     "--site-steps has no effect, because another site does not know its number of steps; set it at all sites"
 )
-UNKNOWN: Final = "the length of the training is unknown; unless all sites make equally many steps, set --site-steps"
+UNKNOWN: Final = (
+    "the number of training steps is unknown; set --site-steps unless all sites run the same number of steps"
+)
 CUT_SHORT: Final = (
-    "the model has got only {0} of this site's {1} steps, because another site ended first and the length of the training was "
-    "unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
+    "the model includes only {0} of this site's {1} steps, because another site finished first and the number of training steps "
+    "was unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
 )
 JOINED_LATE: Final = (
-    "this site has joined after much smaller ones had set the number of updates, so they end before half of its steps; start the run "
-    "with the largest site"
+    "this site joined after much smaller sites had set the number of updates, so they will finish before it is "
+    "halfway through its steps; start the run with the largest site"
 )
 STOPPED: Final = (
-    "another site has ended after step {}, so this one skips its further steps, and its figures for them are wrong"
+    "another site finished after step {}, so this site skips its remaining steps, and the metrics that it reports "
+    "for them are wrong"
 )
 LEFT_OUT: Final = (
-    "this site has left out its last {} steps, so that the model does not forget a site that had ended. If no script has stopped early, "
-    "set --site-steps; --keep-training allows such steps"
+    "this site left out its last {} steps, so that the model does not forget the data of a site that had finished. If no script "
+    "stopped early, set --site-steps; to run these steps anyway, add --keep-training"
 )
 NEVER_ENDS: Final = (
-    "another site has ended, but this training loop does not end without further steps; end it after a number of steps, or add "
-    "--keep-training"
+    "another site finished, but this training loop does not end while its steps are skipped; limit its number of "
+    "steps, or add --keep-training"
 )
 
 

@@ -82,4 +82,4 @@ class StepTimes:
         is_needed = mixed.share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_batches)
         if is_needed and (problem := self._batches.problem) is not None:
             self.pace.is_undivided = True
-            print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
+            print_notice(f"{problem}. Until then, each peer computes full batches, so the steps are no faster")

@@ -51,11 +51,17 @@ def problem_with(longest: int | None, num_steps: int, num_repeated: int) -> str 
     """Return why batches can't be divided, and what to do; None if they can. longest: the size of the largest batch; 0: unknown, None:
     there was none. num_steps: how many steps the script has made. num_repeated: as in `Steps`."""
     if longest is None and num_steps >= NUM_STEPS_WITHOUT_BATCH:
-        return "the loop reads no DataLoader in its own thread, so its batches can't be divided; divide them with grapevine.part(batch)"
+        return (
+            "the loop reads no DataLoader in its own thread, so its batches can't be sharded automatically; shard them with "
+            "grapevine.part(batch)"
+        )
     if num_repeated >= NUM_STEPS_WITHOUT_BATCH:
-        return "the loop has read its batches before the first step, so they can't be divided; divide them with grapevine.part(batch)"
+        return (
+            "the loop read its batches before the first step, so they can't be sharded automatically; shard them with "
+            "grapevine.part(batch)"
+        )
     if longest == 0:
-        return "the data set returns whole batches, which can't be divided; divide them with grapevine.part(batch)"
+        return "the dataset returns whole batches, which can't be sharded automatically; shard them with grapevine.part(batch)"
     if longest == 1:
-        return "batches of one sample can't be divided; use a larger batch_size and accumulate fewer batches"
+        return "batches of one sample can't be sharded; use a larger batch_size and accumulate fewer batches"
     return None

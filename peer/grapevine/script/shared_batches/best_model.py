@@ -28,8 +28,8 @@ from grapevine.system.own_process import print_warning
 #: A score can be an element of a tensor with this many metrics.
 MAX_SCORES: Final = 16
 OTHER_WEIGHTS: Final = (
-    "these files belong to skipped steps, but come from the weights of other steps: {}. "
-    "Take them from a peer that made those steps"
+    "these files belong to skipped steps, but come from the weights of other steps: {}. Copy them from a peer that "
+    "ran those steps"
 )
 
 

@@ -29,23 +29,22 @@ from grapevine.system.own_process import print_notice, print_warning
 NUM_VALUES: Final = 64
 NUM_PARAMETERS: Final = 8
 SKIPPING: Final = "the run is at step {}; the script skips the steps before it"
-OWN_COUNT: Final = (
-    "This peer copies the model of the run, but keeps its own count of epochs and its own position in the data"
-)
+OWN_COUNT: Final = "This peer copies the run's model, but keeps its own epoch count and its own position in the data"
 OTHER_START: Final = (
-    f"this script started with other weights than the run, perhaps from a checkpoint of its own. {OWN_COUNT}"
+    f"this script's initial weights differ from the run's, perhaps because it loaded its own checkpoint. {OWN_COUNT}"
 )
 NO_METRICS: Final = (
-    "evaluations in the skipped steps print and log other results than in the run, because {}. The learning rate and the numbers in "
-    "your own code are taken from the run, but of a framework only those whose names contain best, patience, bad or wait"
+    "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
+    "numeric variables of your own code are restored from the run; a framework's variables are restored only if their names "
+    "contain best, patience, bad or wait"
 )
 OTHER_TRAINING: Final = (
-    "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
+    "the checkpoint belongs to another training run: this script {}; undo the change, or choose another folder"
 )
-ENDED_EARLY: Final = "the training has not continued: the script ended after {} steps, while it skipped to step {}. {}"
+ENDED_EARLY: Final = "training did not resume: the script ended after {} steps, while fast-forwarding to step {}. {}"
 CHECK_EPOCHS: Final = "Check that it has the same number of epochs as the run"
-STOPPED_EARLY: Final = "If it has stopped on the result of an evaluation, raise its patience and add --resume-changed"
-RESTARTED: Final = f"the script has ended in steps that it skipped before its restart. {OWN_COUNT}"
+STOPPED_EARLY: Final = "If early stopping ended it, raise the patience and add --resume-changed"
+RESTARTED: Final = f"the script ended while fast-forwarding, and was restarted. {OWN_COUNT}"
 
 
 class CatchUp:
@@ -150,7 +149,7 @@ class CatchUp:
             math.isclose(own, other, rel_tol=1e-5) for own, other in zip(self._start, state["start"], strict=False)
         )
         if is_checkpoint and not has_same_start:
-            reason = "begins with other weights, perhaps from a checkpoint of its own"
+            reason = "starts from different weights, perhaps from its own checkpoint"
             raise ClusterError(OTHER_TRAINING.format(reason), ExitCode.CONFIG)
         can_skip = has_same_start and (is_checkpoint or not self._no_skip_notice)
         self.is_aligned = not is_final and (can_skip or state["steps"] == num_sums)
@@ -204,13 +203,15 @@ class CatchUp:
             self._gradients.restore(state["groups"])
         except StateError as error:
             if self._is_checkpoint:
-                raise ClusterError(OTHER_TRAINING.format("has another model or optimizer"), ExitCode.CONFIG) from None
+                raise ClusterError(
+                    OTHER_TRAINING.format("has a different model or optimizer"), ExitCode.CONFIG
+                ) from None
             raise ClusterError(str(error)) from None
         batches.end_skip(has_arrived=has_arrived)
         if not self._is_checkpoint:
             return
         if batches.position()["digest"] != state["data"]["digest"] and not self.accepts_changes:
-            sentence = OTHER_TRAINING.format(f"reads other samples in step {self._target}")
+            sentence = OTHER_TRAINING.format(f"reads different samples in step {self._target}")
             raise ClusterError(f"{sentence}. To continue with this order, add --resume-changed", ExitCode.CONFIG)
         own_seed, generators = state["random"]
         if own_seed == batches.own_seed:  # the other peers need different noise

@@ -112,7 +112,7 @@ class Metrics:
         self._others.replay(state["others"])
         self._counter_log.replay(state.get(COUNTERS))
         if state["evaluations"] is None:
-            self._on_mismatch(f"they have read more than {MAX_BYTES >> 20} MB from tensors")
+            self._on_mismatch(f"they read more than {MAX_BYTES >> 20} MB from tensors")
 
     def end_replay(self) -> None:
         for log in (self._evaluations, self._others, self._counter_log):
@@ -124,7 +124,7 @@ class Metrics:
         if any(len(own[key]) < len(texts) for key, texts in saved.items() if key in own):
             self._on_mismatch("the script reads fewer values from tensors than the run did")
         elif saved.keys() - own.keys() and own.keys() - saved.keys():
-            self._on_mismatch("the script reads tensors in other lines than the run did")
+            self._on_mismatch("the script reads tensors at different source lines than the run did")
         for log in (self._evaluations, self._others, self._counter_log):
             log.move_to(step)
         self._num_sums_since_break += 1
@@ -154,7 +154,7 @@ class Metrics:
                 value = saved
             elif must_match:
                 place = f"{caller.f_code.co_filename}:{caller.f_lineno}"
-                self._on_mismatch(f"{place} reads another number of values than in the run")
+                self._on_mismatch(f"{place} reads a different number of values than in the run")
         log.add(key, value)
         return value
 

@@ -205,9 +205,7 @@ class SplitLoop:
         if losses := self.gradients.whole_loss:
             sentences.append(f"the loss of the last step is {sum(map(float, losses)):.4g}")
         if self.pace.has_shared and self.batches.num_whole:
-            sentences.append(
-                "sums over training batches that the script has printed contain only the samples of this machine"
-            )
+            sentences.append("training metrics that the script summed over batches cover only this peer's samples")
         return sentences
 
     def close(self, *, is_complete: bool = True) -> None:
@@ -226,13 +224,13 @@ class SplitLoop:
         self._daemon.close()
 
     def _save_final(self) -> None:
-        print_notice("the training is complete; another machine gets the final model from this one")
+        print_notice("the training is complete; sending the final model to another peer")
         self._save()
 
     def has_run_out(self, error: BaseException | None) -> bool:
         """Return whether the loop has failed only because the training is complete. If so, inform the user."""
         if has_run_out := self.batches.explains(error):
-            print_notice(f"the training is complete; the loop has ended in an epoch that had no data left ({error!r})")
+            print_notice(f"the training is complete; the loop ended in an epoch that had no data left ({error!r})")
         return has_run_out
 
     # `Adder`, for the gradients
@@ -288,7 +286,7 @@ class SplitLoop:
         if self._has_ended:
             self._num_late += 1
             if self._num_late > MAX_LATE:
-                print_notice("another machine has completed the training, so this loop ends here, with the final model")
+                print_notice("another peer completed the training, so this loop ends here, with the final model")
                 raise TrainingComplete
             return SKIPPED
         if not self._has_begun or not self.is_connected:
@@ -416,9 +414,7 @@ class SplitLoop:
         if not has_model:
             self.gradients.whole_loss = ()
             raise TrainingComplete
-        print_notice(
-            "the other machines have finished; this one has their final model, and its remaining epochs are empty"
-        )
+        print_notice("the other peers finished; this peer has their final model, and its remaining epochs are empty")
         self.batches.end()
 
     def _take_result(self, result: Summed) -> Sum:
@@ -451,7 +447,7 @@ class SplitLoop:
         if self._is_silent or not self.num_others or (problem := self.batches.problem) is None:
             return
         self._is_silent = True
-        print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
+        print_notice(f"{problem}. Until then, each peer computes full batches, so the steps are no faster")
 
     def _refuse(self, sentence: str) -> None:
         """Continue without the cluster, because the gradients of this script can't be added up."""
@@ -487,7 +483,7 @@ class SplitLoop:
 
     def _checkpoint_state(self) -> dict[str, Any]:
         if not self.catch_up.is_aligned:
-            raise StateError("this script counts other steps than the run")
+            raise StateError("this script's step count differs from the run's")
         return self._state(ends_step=True)
 
     def _digest(self) -> int | None:
@@ -503,8 +499,8 @@ class SplitLoop:
         try:
             packed = pack_tree(self._state(ends_step=ends_step))
         except (StateError, BadSnapshot) as error:
-            sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
-            print_notice(f"another machine can't join: {sentence}")
+            sentence = str(error) if isinstance(error, StateError) else f"the training state {error}"
+            print_notice(f"another peer can't join: {sentence}")
             packed = pack_tree({"refusal": sentence})
         self._daemon.send_state(packed)
 
@@ -553,7 +549,7 @@ class SplitLoop:
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
         self._daemon.send(Ready(self._kind, self._whole_seconds, self._digest(), size))
         if self.num_others + 1 < self._min_peers and not self._daemon.has_message(PATIENT_SECONDS):
-            print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
+            print_notice(f"waiting until {self._min_peers} peers are connected, for at most two minutes")
         while (message := self._daemon.receive()) is not None:
             match message:
                 case Start(share, saves):

@@ -98,8 +98,8 @@ def check_constant(tensor: Tensor, samples: Sequence[float]) -> None:
     own = _samples(tensor)
     if len(own) != len(samples) or math.dist(own, samples) > TOLERANCE * math.hypot(*samples):
         raise StateError(
-            f"a frozen weight or a constant buffer with the shape {[*tensor.shape]} has other values on the other machine; load the same "
-            "weights and set the same seed on all machines"
+            f"a frozen weight or a constant buffer with the shape {[*tensor.shape]} has different values on the other peer; "
+            "load the same weights and set the same seed on all peers"
         )
 
 

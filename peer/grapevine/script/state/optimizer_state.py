@@ -66,7 +66,7 @@ def read_optimizer(optimizer: Optimizer) -> dict[str, Any]:
     try:
         states = [_plain(optimizer.state.get(parameter, {}), name) for parameter in parameters_of(optimizer)]
     except RecursionError:
-        sentence = f"the state of {name} contains objects that refer to each other, which other machines can't copy"
+        sentence = f"the state of {name} contains objects that refer to each other, which other peers can't copy"
         raise StateError(f"{sentence}; use AdamW") from None
     return {"states": states, "settings": [numbers(group) for group in optimizer.param_groups]}
 
@@ -94,7 +94,7 @@ def _load(value: Any, old: Any, parameter: Tensor, on_device: bool) -> Any:
     if isinstance(value, dict) and OBJECT in value:
         if old is None:
             raise StateError(
-                "the state of the optimizer contains an object that is missing on this machine; start it again, or use AdamW"
+                "the optimizer state contains an object that is missing on this peer; restart this peer, or use AdamW"
             )
         for name, item in value[OBJECT].items():
             setattr(old, name, _load(item, getattr(old, name, None), parameter, on_device))
@@ -124,7 +124,7 @@ def _plain(value: Any, name: str) -> Any:
     if (attributes := _attributes(value)) is not None:
         return {OBJECT: {key: _plain(item, name) for key, item in attributes.items()}}
     raise StateError(
-        f"the state of {name} contains an object of the type {type(value).__name__}, which other machines can't copy; use AdamW"
+        f"the state of {name} contains an object of the type {type(value).__name__}, which other peers can't copy; use AdamW"
     )
 
 

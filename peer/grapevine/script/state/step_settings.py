@@ -12,7 +12,7 @@ from grapevine.system.own_process import print_warning
 
 Group = dict[str, Any]
 INVALID: Final = (
-    "another machine has sent invalid settings for the optimizer, so this one keeps its own; run the same script on all"
+    "another peer sent invalid settings for the optimizer, so this peer keeps its own; run the same script on all peers"
 )
 
 

@@ -60,8 +60,8 @@ def restore_state(
     """Copy the state into these optimizers and their models. Raises StateError, before anything has changed."""
     if len(state["optimizers"]) != len(optimizers):
         raise StateError(
-            f"this script has {len(optimizers)} optimizers, and that of the other machine has {len(state['optimizers'])}; "
-            "run the same script on all machines"
+            f"this script has {len(optimizers)} optimizers, but the other peer's has {len(state['optimizers'])}; run the same "
+            "script on all peers"
         )
     everything = _all_parameters(optimizers)
     pairs = []
@@ -101,14 +101,13 @@ def _has_shape(tensor: Tensor, saved: Saved) -> bool:
 def _check_shapes(own: Sequence[Tensor], others: Sequence[Saved]) -> None:
     if len(own) != len(others):
         raise StateError(
-            f"the model has {len(own)} parameters and buffers here, and {len(others)} on the other machine; run the same script on all "
-            "machines"
+            f"the model has {len(own)} parameters and buffers here, and {len(others)} on the other peer; run the same script on all peers"
         )
     for number, (tensor, other) in enumerate(zip(own, others, strict=True)):
         if isinstance(other, Tensor) and tensor.shape != other.shape:
             raise StateError(
-                f"parameter {number} has the shape {[*tensor.shape]} here, and {[*other.shape]} on the other machine; run the same script "
-                "with the same options on all machines"
+                f"parameter {number} has the shape {[*tensor.shape]} here, and {[*other.shape]} on the other peer; run the same "
+                "script with the same options on all peers"
             )
 
 

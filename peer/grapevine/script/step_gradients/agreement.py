@@ -20,9 +20,9 @@ TOLERANCE: Final = 1e-3
 MAX_DIFFERENT: Final = 5
 #: What to print for each of the numbers.
 WARNINGS: Final = (
-    "the machines read their data in different orders, so they use some samples twice and others never; run the same script with the same "
-    "data everywhere, give its random generators a seed, and skip no step because of the loss of a part",
-    "the machines train different weights, so the result gets worse; change or load weights at the same step on all machines",
+    "the peers read their data in different orders, so they use some samples twice and others never; run the same script with the "
+    "same data everywhere, seed its random generators, and do not skip steps based on the loss of a shard",
+    "the peers train different weights, which degrades the model; change or load weights at the same step on all peers",
 )
 
 

@@ -506,13 +506,15 @@ def reason_to_refuse(optimizer: Optimizer) -> str | None:
     name = type(optimizer).__name__
     parameters = _trainable(optimizer)
     if name in IN_BACKWARD:
-        return f"{name} changes the model during the backward pass, before gradients can be added up; use AdamW or Adafactor"
+        return f"{name} changes the model during the backward pass, before gradients can be all-reduced; use AdamW or Adafactor"
     for parameter in parameters:
         if is_traceable_wrapper_subclass(parameter):
             kind = type(parameter).__name__
-            return f"the parameters are of the type {kind}, whose gradients can't be added up; train ordinary tensors"
+            return (
+                f"the parameters are of the type {kind}, whose gradients can't be all-reduced; train ordinary tensors"
+            )
     if isinstance(optimizer, LBFGS) and any(p.dtype in (torch.float64, torch.complex128) for p in parameters):
-        return "LBFGS with float64 needs gradients more exact than float32, which the machines exchange; use float32 or Adam"
+        return "LBFGS with float64 needs more precision than the float32 gradients that the peers exchange; use float32 or Adam"
     return None
 
 

@@ -46,8 +46,8 @@ MIXED: Final = (
     "samples, or use --whole-batches"
 )
 COMPARING: Final = (
-    "the loss compares the samples of a batch with each other, but each machine has only a part of them, so the result differs from that "
-    "of one machine; use --whole-batches"
+    "the loss compares the samples of a batch with each other, but each peer has only a shard of the batch, so the "
+    "result differs from that of one machine; use --whole-batches"
 )
 
 

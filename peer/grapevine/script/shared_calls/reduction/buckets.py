@@ -194,7 +194,7 @@ class Buckets:
     def _abort(self) -> None:
         """Give the sum up, and wait until nothing uses its memory."""
         if self._group is not None and (self._waiting or self._reducing):  # the others wait for these buckets
-            self._group.fail("a process has left a sum")
+            self._group.fail("a process aborted an all-reduce")
         self.stream.role()
         self._link.send_progress(FAILED)
         while self._link.has_stream:

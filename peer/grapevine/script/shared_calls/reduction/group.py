@@ -140,7 +140,7 @@ class Group(BaseGroup):
         thread.start()
         thread.join(START_SECONDS)
         if proofs != [self._size * (self._size + 1) / 2] * self._size:
-            self.fail("its first sum was wrong" if proofs else LATE)
+            self.fail("its test all-reduce gave a wrong result" if proofs else LATE)
             raise GroupFailed
 
     def _connect(self, device: torch.device) -> Any:
@@ -157,7 +157,7 @@ class Group(BaseGroup):
     def is_intact(self) -> bool:
         """Return whether no process has given the group up."""
         if not self._has_failed and self._device is not None and self._failure.exists():
-            self.fail("another process has given it up")
+            self.fail("another process aborted the group")
         return not self._has_failed
 
     @property
@@ -171,7 +171,7 @@ class Group(BaseGroup):
             with suppress(OSError):
                 self._failure.touch()
             print_notice(
-                f"warning: torch.distributed has failed ({why}); the processes of this machine now add up gradients through the daemon"
+                f"warning: torch.distributed failed ({why}); the processes of this host now all-reduce gradients through the daemon"
             )
             self.close()
 

@@ -140,7 +140,7 @@ class TrustedNetwork:
         self.selected = None
         if (group := self._group) is not None and not group.is_intact():
             print_notice(
-                f"warning: torch.distributed has failed ({group.error}); gradients use gRPC until the peers have reconnected"
+                f"warning: torch.distributed failed ({group.error}); gradients use gRPC until the peers reconnect"
             )
             self._num_to_skip = 0 if group.num_sums >= STABLE_SUMS else self._backoff
             self._backoff = min(2 * self._num_to_skip + 1, MAX_BACKOFF)
