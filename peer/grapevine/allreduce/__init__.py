@@ -1,2 +1,4 @@
-"""The all-reduce of gradients: inside a host (host_sum.py), between hosts (vector_sum.py), with 8 or 16 bits (rounding.py), and with
-low rank (low_rank.py)."""
+"""Gradient all-reduce within a host (host_sum.py) and between hosts (vector_sum.py).
+
+Gradients can be quantized to int8 or bfloat16 (rounding.py), or compressed with PowerSGD (low_rank.py).
+"""

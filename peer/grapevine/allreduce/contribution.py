@@ -1,5 +1,4 @@
-"""What the training loop of a machine and the cluster exchange in each step: the gradient of the machine's part of the batch, and the
-gradient of the whole batch."""
+"""The all-reduce interface of a training loop: it submits the gradient of its shard, and receives that of the global batch."""
 
 from __future__ import annotations
 
@@ -14,23 +13,24 @@ Shapes: TypeAlias = tuple[tuple[Number, ...], ...]
 
 
 class Contribution(NamedTuple):
-    """The gradient of this machine's part of the batch. The vector itself is a separate argument of `Cluster.add_up`.
+    """Describes this peer's input to an all-reduce. The flat gradient itself is a separate argument of `add_up`.
 
-    kind: the number of the optimizer, a hyphen, and a hash of the shapes of its parameters. All machines must add up gradients of the same
-    kind in the same order.
-    weight: how much the gradient counts, usually the number of its samples. With 0, the machine only receives the sum.
-    present: a number with one bit for each parameter, which is 1 if the parameter has a gradient.
-    is_finite: False if the gradient contains NaN or infinite values. The vector then counts as 0.
-    settings: the settings of the optimizer, such as its learning rate, as JSON.
-    num_exact: how many elements at the end of the vector are no gradients, such as the running means of BatchNorm. They are never
-    rounded.
-    has_own_batch: whether the machine has used a batch of its own, because the script's batches can't be divided.
-    num_made: how many gradients the script has computed. A script that has missed steps is behind in its learning-rate schedule, so the
-    settings of the one with the most gradients apply.
-    last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
-    one can a state be copied.
-    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none.
-    shapes: with `--compress`, those of the gradients in the vector."""
+    Attributes:
+        kind: The optimizer's index, a hyphen, and a hash of its parameter shapes. All peers must all-reduce the same kinds in the same
+            order.
+        weight: The gradient's weight in the mean, usually its number of samples. With 0, the peer only receives the result.
+        present: A bit mask of the parameters that have a gradient.
+        is_finite: False if the gradient contains NaN or infinite values. The vector then counts as 0.
+        settings: The optimizer's hyperparameters, such as its learning rate, as JSON.
+        num_exact: The number of trailing elements that are never quantized. They hold buffers, such as BatchNorm's running means.
+        has_own_batch: Whether the peer used a full batch of its own, because the script's batches can't be sharded.
+        num_made: The number of gradients that the script has computed. A script that missed steps is behind in its learning-rate schedule,
+            so all peers use the settings of the one with the highest count.
+        last_kind: If the script all-reduces the gradients of several optimizers before it steps them, the index of the last optimizer. The
+            training state can be copied only after that one.
+        batch_size: The global batch size, or 0 if it is unknown or batches are not sharded.
+        shapes: With `--compress`, the shapes of the gradients in the vector.
+    """
 
     kind: str
     weight: Amount
@@ -46,17 +46,19 @@ class Contribution(NamedTuple):
 
 
 def optimizer_of(kind: str) -> str:
-    """Return the part of a kind that stays the same if the script freezes parameters."""
+    """Return the optimizer index in a `Contribution.kind`. Unlike the hash, it stays the same if the script freezes parameters."""
     return kind.partition("-")[0]
 
 
 class Sum(NamedTuple):
-    """The answer of the cluster to a `Contribution`. The vector now contains the mean of all machines' vectors, according to their weights.
+    """Describes the result of an all-reduce. The vector itself now contains the weighted mean over all peers.
 
-    weight: the sum of the weights.
-    present: one bit for each parameter, which is 1 if any machine had a gradient for it.
-    is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
-    settings: the settings that all machines use for this step."""
+    Attributes:
+        weight: The total weight of the contributions.
+        present: A bit mask of the parameters for which any peer had a gradient.
+        is_finite: Whether all gradients were finite. If not, all peers must skip this step.
+        settings: The optimizer hyperparameters that all peers use for this step.
+    """
 
     weight: Amount
     present: Bits
@@ -64,18 +66,22 @@ class Sum(NamedTuple):
     settings: str
 
 
-#: The result of a step that a loop must not make.
+#: The result that tells a training loop to skip its optimizer step.
 SKIPPED: Final = Sum(0.0, 0, True, "")
 
 
 class Adder(Protocol):
-    """Adds up the gradients of all machines."""
+    """All-reduces flat gradients across the peers."""
 
     def allocate(self, num_elements: int) -> Tensor:
         """Return memory for a vector [num_elements] of float32 that `add_up` accepts without a copy."""
 
     def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
-        """Replace the vector [d] by the weighted mean of the vectors of all machines. Wait until all of them have contributed, or until the
-        late ones are left out.
+        """Replace a vector in place by the weighted mean over all peers.
 
-        vector: memory from `allocate`."""
+        Blocks until every peer has contributed, or until the stragglers are dropped.
+
+        Args:
+            vector: The flat gradient [d], in memory from `allocate`.
+            contribution: Its weight and other metadata.
+        """

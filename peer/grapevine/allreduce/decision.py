@@ -15,12 +15,19 @@ WireName: TypeAlias = Literal["fp32", "bf16", "int8", "factors"]
 
 
 class Close(NamedTuple):
-    """The decision of the leader that these gradients count in a step with a large model. The machines now send them to each other.
+    """The leader's instruction to start a peer-to-peer all-reduce of large gradients.
 
-    attempt: greater than before if the step has to be repeated, because a machine was lost. weights: the weight of each gradient, by the
-    number of its machine. receivers: machines that only get the result. size: the number of elements of the gradient, and how many of them,
-    at the end, must be exact. wire: the format of the vectors. kind: that of the gradients.
-    grace: by how many seconds a machine may be late. shapes: as in `Contribution`; a late machine may not know them yet."""
+    Attributes:
+        step: The step that the all-reduce belongs to.
+        attempt: Increases when the all-reduce is retried after the loss of a peer.
+        weights: The weight of each peer's gradient, by peer id.
+        receivers: The peers that only receive the result.
+        size: The number of elements, and the number of trailing elements that must not be quantized.
+        wire: The wire format.
+        kind: Identifies which gradients are reduced, for instance those of one optimizer.
+        grace: How long to wait for a straggler, in seconds.
+        shapes: With `--compress`, the shapes of the gradients. A straggler may not know them yet.
+    """
 
     step: Number
     attempt: Number
@@ -34,12 +41,12 @@ class Close(NamedTuple):
 
     @property
     def owners(self) -> list[int]:
-        """The machines that add up one part of the vector each."""
+        """The peers with a nonzero weight. Each reduces one chunk of the vector in the reduce-scatter."""
         return sorted(slot for slot, weight in self.weights.items() if weight)
 
 
 def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> None:
-    """Write the weighted mean of the vectors [d] into `out` [d], always with the same bits."""
+    """Write the weighted mean of the vectors [d] into `out` [d]. The fixed order makes the result bitwise reproducible."""
     total = sum(weights.values())
     first, *others = sorted(vectors)
     torch.mul(vectors[first], weights[first] / total, out=out)

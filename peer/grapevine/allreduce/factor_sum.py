@@ -1,7 +1,8 @@
-"""`--compress` for tasks and split loaders: two small all-reduces (allreduce/low_rank.py) stand for that of a gradient.
+"""PowerSGD (`--compress`) for tasks and loader sharding: two small all-reduces of factors replace that of the gradient.
 
-Both belong to one `Close`, so the leader repeats both if a machine is lost. A script runs the codec on its device. The gradient
-and the optimizer of a task are in the daemon, so its codec runs here."""
+Both belong to one `Close`, so the leader retries both if a peer is lost. A script runs the codec (low_rank.py) on its own device. A task
+keeps its gradient and optimizer in the daemon, so its codec runs here.
+"""
 
 from __future__ import annotations
 
@@ -19,23 +20,40 @@ from grapevine.allreduce.rounding import FINE_BLOCK
 from grapevine.allreduce.vector_sum import MAX_KINDS, THREAD_ELEMENTS, VectorSum
 from grapevine.transport.base import Transport
 
-#: Residuals are forgotten after so many steps without their sum, for instance because the machine has rested.
+#: Error-feedback residuals are dropped if they go unused for this many steps, for instance because the peer was idle.
 MAX_AGE: Final = 64
 
 Project: TypeAlias = Callable[[Tensor], Awaitable[Tensor | None]]
 
 
 class FactorSum:
-    """Like `VectorSum`, for a `Close` with shapes. ratio: of `--compress`. project: `LoopLink.project`; None for a task."""
+    """All-reduces a gradient as low-rank factors. It replaces `VectorSum` if the leader's `Close` includes shapes.
+
+    Args:
+        slot: This peer's id.
+        transport: The connections to the other peers.
+        ratio: The compression ratio.
+        project: Sends the reduced first factors to the script, and returns its second factors. None for a task.
+    """
 
     def __init__(self, slot: int, transport: Transport, ratio: float, project: Project | None = None) -> None:
         self._slot, self._ratio, self.project = slot, ratio, project
-        # Each all-reduce has its own memory, so that the second one need not wait until late machines have the first one.
+        # Each all-reduce has its own buffer, so the second can start while stragglers still receive the first.
         self._sums = VectorSum(slot, transport), VectorSum(slot, transport)
-        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the step of its last sum
+        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the step in which it was last used
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
-        """As in `VectorSum`. A sum that fails or is repeated loses the residuals, because they contain its gradient already."""
+        """Compute the compressed weighted mean of the peers' gradients.
+
+        A failed or retried all-reduce drops the residuals, because its gradient was already added to them.
+
+        Args:
+            close: The participants, weights and shapes.
+            vector: This peer's input, or None if it only receives the result.
+
+        Returns:
+            (mean, None) on success, or (None, the id of the peer that failed).
+        """
         (size, num_exact), weight = close.size, close.weights.get(self._slot)
         shapes = (*close.shapes, (num_exact,))
         sizes, key = [*map(math.prod, shapes)], (close.kind, shapes)
@@ -84,7 +102,11 @@ class FactorSum:
     async def _for_script(
         self, close: Close, codec: LowRank, vector: Tensor | None, project: Project
     ) -> tuple[Tensor | None, int | None]:
-        """The vector and the result are as in `Factors`. A machine without rows needs no answer of its script."""
+        """Run both all-reduces for a script, which computes the factors itself.
+
+        The input starts with the first factors. The result holds the first factors, the second factors and one extra element. A peer
+        without samples (`vector` is None) does not have to wait for its script.
+        """
         if sum(codec.sizes) + 1 != close.size[0]:
             return None, self._slot
         first, second, _ = (result := torch.zeros(close.size[0])).split_with_sizes([*codec.sizes, 1])
@@ -103,9 +125,10 @@ class FactorSum:
     async def _all_reduce(
         self, close: Close, number: int, factors: Tensor, num_rounded: int
     ) -> tuple[Tensor | None, int | None]:
+        """All-reduce the first (`number` 0) or second (1) factors. Only the leading `num_rounded` elements are quantized."""
         if not len(factors):
             return factors, None
-        # Each owner needs a block.
+        # Pad the vector so that each peer gets at least one quantization block to reduce.
         padded = torch.cat([factors, torch.zeros(max(FINE_BLOCK * len(close.owners) - len(factors), 0))])
         size = len(padded), len(padded) - num_rounded
         part = close._replace(attempt=2 * close.attempt + number, size=size, wire="factors")

@@ -1,4 +1,7 @@
-"""One large sum of shared calls, as far as the scripts of this daemon take part. It adds up their vectors while they still fill them."""
+"""The intra-host stage of a large all-reduce in the default engine.
+
+The daemon sums the vectors of its local script processes while they are still writing them.
+"""
 
 from __future__ import annotations
 
@@ -11,23 +14,31 @@ from typing import Final
 import torch
 from torch import Tensor
 
-#: The scripts of one daemon get the decision for a sum within so many seconds of each other.
+#: The scripts of one daemon receive the leader's decision for an all-reduce within this many seconds of each other.
 DECISION_SECONDS: Final = 1.0
-#: So many elements are added at once, so that they stay in the cache of the processor.
+#: The number of elements that are summed at a time, so that they stay in the CPU cache.
 PIECE: Final = 1 << 17
-#: So many elements of all vectors are added or copied on the event loop, because the way through a thread would take longer.
+#: Up to this many elements in total are summed or copied on the event loop, because handing them to a thread would take longer.
 INLINE: Final = 1 << 21
 
 
 class SumFailed(ValueError):
-    """A script has given up its vector, or is late."""
+    """A script aborted the all-reduce or missed its deadline."""
 
 
 class HostSum:
-    """senders: the scripts whose vectors count. grace: by how many seconds one may be later than the first.
+    """Incrementally sums the vectors of this host's scripts for one all-reduce.
 
-    listeners: get each range of the result as soon as it is known, with the factor that makes it the sum. on_failure: stops all that still
-    reads the vectors. result: a future with the whole result and its factor; None if it has failed."""
+    Args:
+        senders: The ids of the scripts that contribute.
+        size: The number of elements in each vector.
+        grace: The minimum time to wait for the other scripts after the first one finishes, in seconds.
+
+    Attributes:
+        listeners: Called for each completed range of the result, with the factor that scales it to the sum.
+        on_failure: Called on failure, to stop everything that still reads the vectors.
+        result: Resolves to the full result and its scale factor, or to None on failure.
+    """
 
     def __init__(self, senders: Sequence[int], size: int, grace: float) -> None:
         self.listeners: list[Callable[[Tensor, slice, int], object]] = []
@@ -44,7 +55,7 @@ class HostSum:
         self._timer = self._events.call_later(DECISION_SECONDS, self.fail)
 
     def begin(self, seconds: float) -> None:
-        """Record that the gate has got the decision. seconds: the time limit for the vectors."""
+        """Record that the node leader received the decision, and give the scripts `seconds` to complete their vectors."""
         self._timer.cancel()
         self._deadline = min(self._deadline, self._events.time() + seconds)
 
@@ -62,11 +73,13 @@ class HostSum:
         return self._filled.get(sender, self._size) < self._size
 
     def fail(self) -> None:
+        """Abort the all-reduce, unless it already ended."""
         if not self.result.done():
             self.end(None)
             self.on_failure()
 
     def end(self, result: tuple[Tensor, int] | None) -> None:
+        """Resolve `result` and release the vectors. Only the first call has an effect."""
         if not self.result.done():
             self._timer.cancel()
             self._vectors = {}
@@ -74,12 +87,24 @@ class HostSum:
             self._has_changed.set()
 
     def publish(self, vector: Tensor, part: slice, factor: int) -> None:
+        """Pass a completed range of the result to the listeners."""
         for listener in () if self.result.done() else self.listeners:
             listener(vector, part, factor)
 
     async def add_up(self, stop: int, total: Tensor | None, most: int = 0) -> tuple[Tensor, int]:
-        """Add up the elements before `stop`, and further complete ones before `most`. Return (the vector with the sum, up to where it is
-        valid). total: memory for it; None if there is only one sender. Raises SumFailed."""
+        """Wait until all scripts have written the elements before `stop`, and sum them.
+
+        Args:
+            stop: The end of the required range.
+            total: The output buffer, or None if there is only one sender.
+            most: Also sum elements up to this index if they are ready.
+
+        Returns:
+            The vector that holds the sum, and the index up to which it is valid.
+
+        Raises:
+            SumFailed: A script aborted or missed the deadline.
+        """
         while not self.result.done() and min(self._filled.values()) < stop:
             self._has_changed.clear()
             if self._events.time() >= self._deadline:
@@ -100,7 +125,7 @@ class HostSum:
 
 
 def _add(vectors: Sequence[Tensor], total: Tensor, start: int, stop: int) -> None:
-    """Add in float32."""
+    """Write the sum of a range of the vectors into `total`, accumulating in float32."""
     for at in range(start, stop, PIECE):
         part = slice(at, min(at + PIECE, stop))
         first, *others = (each[part] for each in vectors)

@@ -1,11 +1,12 @@
 """PowerSGD with error feedback (Vogels et al. 2019, arXiv 1905.13727), as a codec in front of two all-reduces.
 
-For each matrix, with this machine's gradient g and its residual e:
+For each matrix, with this peer's gradient g and its residual e:
 
     M = g + e;   P = orthonormal(sum(M Q));   Q = sum(M' P);   the gradient is P Q';   e = M - P P' M
 
-The gradient follows from the two sums alone. So all machines get the same one, whatever their residuals and their earlier Q are. Neither
-needs a checkpoint. The first sum only chooses a subspace, so other machines may take part in it than in the second one."""
+The gradient depends only on the results of the two all-reduces. All peers therefore get the same gradient, even if their residuals
+and previous Q differ, and neither has to be checkpointed. The first all-reduce only selects a subspace, so its participants may differ
+from those of the second."""
 
 from __future__ import annotations
 
@@ -19,18 +20,22 @@ from torch import Tensor
 
 from grapevine.allreduce.rounding import FINE_BLOCK
 
-#: A tensor with fewer elements travels whole, as vectors do.
+#: Tensors with fewer elements are sent uncompressed, as are one-dimensional tensors.
 MIN_ELEMENTS: Final = 2048
-#: A matrix with such a short side has a low rank already, as those of LoRA do. It only gets the 8 bits.
+#: A matrix whose shorter side is at most this long, such as a LoRA matrix, is already low-rank. It is only quantized to int8.
 LOW_RANK: Final = 64
-#: This ridge makes the orthonormalization a smooth function. So unlike devices get the same P, also if its rank is deficient.
+#: This ridge term makes the orthonormalization smooth, so heterogeneous devices compute the same P even if it is rank-deficient.
 RIDGE: Final = 1e-8
-#: A machine forgets its residuals after so many sums without a contribution.
+#: A peer drops its residuals after this many all-reduces to which it did not contribute.
 MAX_IDLE: Final = 8
 
 
 def rank_of(shape: Sequence[int], ratio: float) -> int | None:
-    """Return the rank with which a tensor has 1 / ratio of its bytes in float32. 0: it only gets the 8 bits. None: it travels whole."""
+    """Choose the rank that compresses a tensor to 1 / ratio of its float32 size.
+
+    Returns:
+        The rank, 0 if the tensor is only quantized to int8, or None if it is sent uncompressed.
+    """
     if len(shape) < 2 or (size := math.prod(shape)) < MIN_ELEMENTS:
         return None
     sides = shape[0] + size // shape[0]
@@ -39,12 +44,21 @@ def rank_of(shape: Sequence[int], ratio: float) -> int | None:
 
 
 def _padded(count: int) -> int:
-    """Tensors of other magnitudes must not share a block, which has one scale."""
+    """Round up to full quantization blocks. A block has one scale, so tensors of different magnitudes must not share it."""
     return -(-count // FINE_BLOCK) * FINE_BLOCK
 
 
 class _Matrix:
-    """Both factors are kept transposed, [rank, side], so that a block lies inside one column. first: the place of P in the first sum."""
+    """The PowerSGD state of one gradient matrix.
+
+    Both factors are stored transposed, as [rank, side], so that a quantization block lies within one column.
+
+    Attributes:
+        first: The position of P in the vector of the first all-reduce.
+        residual: The error-feedback buffer. During a step, it includes the gradient.
+        p: The orthonormal factor P of the current step.
+        own_q: This peer's contribution to Q.
+    """
 
     def __init__(self, shape: Sequence[int], rank: int, start: int) -> None:
         self.shape, self.rank = (shape[0], math.prod(shape[1:])), rank
@@ -55,14 +69,15 @@ class _Matrix:
         self._noise: Tensor | None = None
 
     def directions(self, device: torch.device) -> Tensor:
-        """Return Q with columns of norm 1. Noise starts the iteration."""
+        """Return Q with unit-norm columns. The power iteration starts from random noise."""
         return self._noise_on(device) if self._q is None else self._q.to(device)
 
     def follow(self, q: Tensor) -> None:
-        """Keep the directions of a summed Q for the next step. Noise revives columns that have become zero."""
+        """Keep the all-reduced Q as the warm start for the next step. A little noise revives columns that became zero."""
         self._q = _normalized(q).add_(self._noise_on(q.device), alpha=1e-4)
 
     def _noise_on(self, device: torch.device) -> Tensor:
+        """Return a random Q that is the same on all peers."""
         if self._noise is None or self._noise.device != device:
             seeded = torch.Generator().manual_seed(self.first.start)
             noise = torch.randn(self.rank, self.shape[1], generator=seeded, dtype=torch.float32, device="cpu")
@@ -71,15 +86,20 @@ class _Matrix:
 
 
 class LowRank:
-    """The codec for a list of tensors. One step: `load`, `write_first`, `read_first`, `write_second`, `read_second`. Call it without
-    autograd and autocast. The vectors have float32, and can be on any device.
+    """The PowerSGD codec for a list of gradients.
 
-    sizes: of the two vectors; the first can be 0. num_exact: how many elements at the end of the second one must not be rounded."""
+    Each step calls `load`, `write_first`, `read_first`, `write_second` and `read_second`, with an all-reduce after each write. Disable
+    autograd and autocast around these calls. The vectors are float32, and can be on any device.
+
+    Attributes:
+        sizes: The lengths of the two all-reduced vectors. The first can be 0.
+        num_exact: The number of trailing elements of the second vector that must not be quantized.
+    """
 
     def __init__(self, shapes: Sequence[Sequence[int]], ratio: float) -> None:
         ranks, first, second = [rank_of(shape, ratio) for shape in shapes], 0, 0
         self._matrices: dict[int, _Matrix] = {}
-        self._places: dict[int, slice] = {}  # in the second sum
+        self._places: dict[int, slice] = {}  # the position of each tensor in the second vector
         for number in sorted(range(len(shapes)), key=lambda number: ranks[number] is None):
             count = math.prod(shapes[number])
             if rank := ranks[number]:
@@ -94,11 +114,16 @@ class LowRank:
 
     @property
     def num_bytes(self) -> int:
-        """Of both vectors with 8 bits."""
+        """The size of both vectors after int8 quantization."""
         return sum(self.sizes) + 3 * self.num_exact
 
     def load(self, gradients: Sequence[Tensor | None], scale: float = 1.0) -> None:
-        """Add this machine's gradients to the residuals. They must not change before `unload` or `read_second`. scale: of a GradScaler."""
+        """Add this peer's gradients to the residuals.
+
+        Args:
+            gradients: One for each tensor, or None. They must not change until `unload` or `read_second`.
+            scale: The GradScaler's loss scale. The residuals are rescaled when it changes.
+        """
         self.unload()
         self._loaded = {number: each for number, each in enumerate(gradients) if each is not None}
         for number, matrix in self._matrices.items():
@@ -111,16 +136,18 @@ class LowRank:
         self._scale = scale
 
     def unload(self) -> None:
-        """Take the gradients out again, because the sum does not contain them."""
+        """Undo `load`, because the all-reduce did not include this peer's gradients."""
         for number, _, residual in self._active():
             residual.view(self._loaded[number].shape).sub_(self._loaded[number]).nan_to_num_(0.0, 0.0, 0.0)
         self._loaded = {}
 
     def _active(self) -> list[tuple[int, _Matrix, Tensor]]:
+        """Return (index, state, residual) for each matrix with a loaded gradient."""
         matrices = ((number, each) for number, each in self._matrices.items() if number in self._loaded)
         return [(number, each, each.residual) for number, each in matrices if each.residual is not None]
 
     def write_first(self, vector: Tensor) -> None:
+        """Write the input of the first all-reduce: M Q for each matrix."""
         vector.zero_()
         for _, matrix, residual in self._active():
             vector[matrix.first].view(matrix.rank, -1).copy_(matrix.directions(residual.device) @ residual.T)
@@ -128,7 +155,10 @@ class LowRank:
     def read_first(
         self, total: Tensor, device: torch.device | None = None, upload: Callable[[Tensor, Any], Tensor] = Tensor.to
     ) -> None:
-        """Compute each P, and copy them all to the device of the gradients. Accelerators without CUDA may lack the float64 for it."""
+        """Orthonormalize the result of the first all-reduce into each P, and copy these to the gradients' device.
+
+        This needs float64, which accelerators may lack, so it runs on the device only with CUDA.
+        """
         if device is not None and device.type == "cuda":
             total, device = upload(total, device), None
         bases = torch.empty_like(total)
@@ -139,6 +169,7 @@ class LowRank:
             matrix.p = bases[matrix.first].view(matrix.rank, -1)
 
     def write_second(self, vector: Tensor) -> None:
+        """Write the input of the second all-reduce: M' P for each matrix, and the gradients that are not factorized."""
         vector.zero_()
         for _, matrix, residual in self._active():
             matrix.own_q = matrix.p.to(residual.device) @ residual
@@ -147,7 +178,13 @@ class LowRank:
             vector[self._places[number]].view(value.shape).copy_(value)
 
     def read_second(self, total: Tensor, targets: Sequence[Tensor | None], *, is_finite: bool) -> None:
-        """Write the gradients into the targets, which can be the loaded tensors. is_finite: whether the sum is."""
+        """Decompress the result of the second all-reduce, and update the residuals.
+
+        Args:
+            total: The all-reduced vector.
+            targets: Receive the gradients. They may be the tensors that were passed to `load`.
+            is_finite: Whether `total` is finite. If not, the residuals are dropped.
+        """
         self._num_idle = 0 if self._loaded else self._num_idle + 1
         for _, matrix, residual in self._active():
             residual.addmm_(matrix.p.to(residual.device).T, matrix.own_q, alpha=-1)
@@ -159,6 +196,7 @@ class LowRank:
                 self._expand(number, total[self._places[number]].to(target.device), target, is_finite)
 
     def _expand(self, number: int, part: Tensor, target: Tensor, is_finite: bool) -> None:
+        """Reconstruct one gradient into `target` from its slice of the second vector."""
         if (matrix := self._matrices.get(number)) is None:
             target.copy_(part.view(target.shape))
             return
@@ -174,7 +212,7 @@ class LowRank:
 
 @lru_cache(maxsize=16)
 def compressed_bytes(shapes: tuple[tuple[int, ...], ...], num_exact: int, ratio: float) -> int:
-    """Return the bytes that stand for gradients with these shapes, and for so many further numbers."""
+    """Return the compressed size of gradients with these shapes, plus `num_exact` float32 values."""
     return LowRank(shapes, ratio).num_bytes + 4 * num_exact
 
 
@@ -194,9 +232,10 @@ def _orthonormal(rows: Tensor) -> Tensor:
 
 
 def _precise(p: Tensor, q: Tensor) -> tuple[Tensor, Tensor]:
-    """Return factors with the same product, which TF32 hardly changes: their leading bits and the rest are separate rows.
+    """Return factors with the same product that are insensitive to TF32, by splitting them into high and low bits.
 
-    So machines with and without TF32 get the same gradient, and the settings of the script stay untouched."""
+    Peers with and without TF32 then get the same gradient, and the script's precision settings stay untouched.
+    """
     flags: Any = getattr(torch.backends.mkldnn, "matmul", None) if p.is_cpu else torch.backends.cuda.matmul
     is_coarse = (
         flags.fp32_precision in ("tf32", "bf16")

@@ -10,7 +10,14 @@ from torch import Tensor
 
 
 class Gradient(NamedTuple):
-    """values: those of some slots, one after the other. weights, present [slots]: how much each counts, and whether it has a gradient."""
+    """The mean gradients of selected slots.
+
+    Attributes:
+        slots: The indices of the slots.
+        values: Their concatenated values.
+        weights: The accumulated weight of each slot.
+        present: For each slot, 1 if it has a gradient and 0 otherwise.
+    """
 
     slots: list[int]
     values: Tensor
@@ -19,7 +26,11 @@ class Gradient(NamedTuple):
 
 
 class Pending:
-    """The weighted sum of a script's gradients. sizes: of the slots."""
+    """Accumulates a weighted sum of a script's gradients.
+
+    Attributes:
+        sizes: The number of elements in each slot.
+    """
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self.sizes = sizes
@@ -27,6 +38,7 @@ class Pending:
         self._weights, self._present = [0.0] * len(sizes), [False] * len(sizes)
 
     def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
+        """Add `weight * values` to a slot."""
         if self._weights[slot]:
             self._sums[slot].add_(values, alpha=weight)
         else:
@@ -46,15 +58,18 @@ class Pending:
         return Gradient(slots, values, values.new_tensor(weights), values.new_tensor(present))
 
     def put_back(self, taken: Gradient) -> None:
+        """Undo `take`, keeping anything that was accumulated since."""
         parts = self.parts(taken.slots, taken.values)
         for slot, part, weight, present in zip(taken.slots, parts, taken.weights, taken.present, strict=True):
             self.add(slot, part, float(weight), is_present=bool(present))
 
     def clear(self, slots: Sequence[int] | None = None) -> None:
+        """Reset the given slots, or all slots by default."""
         for slot in range(len(self.sizes)) if slots is None else slots:
             self._weights[slot] = 0.0
 
     def parts(self, slots: Sequence[int], values: Tensor) -> Sequence[Tensor]:
+        """Split concatenated values into one view for each slot."""
         return values.split_with_sizes([self.sizes[slot] for slot in slots])
 
 

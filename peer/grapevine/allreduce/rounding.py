@@ -1,4 +1,4 @@
-"""Sends vectors with 8 or 16 bits for each value. What 8 bits lose is added to the next vector (error feedback)."""
+"""Codecs that quantize all-reduce traffic to int8 or bfloat16."""
 
 from __future__ import annotations
 
@@ -12,20 +12,26 @@ from grapevine.wire.compression import BLOCK, Int8, are_valid, num_blocks
 from grapevine.wire.wire_dtype import WireDtype
 
 INT8: Final = Int8(WireDtype("int8"))
-#: So many blocks are rounded at once. They stay in the cache of the processor, and fewer would cost more calls of torch.
+#: The number of blocks that are quantized at a time. They fit in the CPU cache, and fewer would need more torch calls.
 NUM_BLOCKS: Final = 128
-#: The factors of `--compress` have a scale for so many elements.
+#: The number of elements that share a quantization scale in PowerSGD factors.
 FINE_BLOCK: Final = 64
 
 
 def num_bytes_of(wire: str, num_elements: int) -> int:
+    """Return the size of a vector on the wire. Any format other than int8 counts as float32."""
     return Rounded(num_elements, 0).num_bytes if wire == "int8" else 4 * num_elements
 
 
 class Rounded:
-    """A part of a vector that is sent again and again. num_exact: how many elements at its end are not rounded.
+    """Blockwise int8 quantization with error feedback, for a chunk of a vector that is sent in every step.
 
-    A payload has the scale of each block, the exact elements, and the rounded ones. Zeros fill the last block."""
+    A payload holds the scale of each block, the float32 elements, and the int8 elements. The last block is padded with zeros.
+
+    Args:
+        size: The number of elements.
+        num_exact: The number of trailing elements that stay float32.
+    """
 
     def __init__(self, size: int, num_exact: int) -> None:
         self._num_rounded, self._num_blocks = size - num_exact, num_blocks(size - num_exact)
@@ -34,15 +40,17 @@ class Rounded:
         self._error: Tensor | None = None  # only a sender has one
 
     def _fields(self, payload: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return views of a payload's scales, float32 elements and int8 blocks."""
         scales, exact, numbers = payload.split_with_sizes(self._sizes)
         return scales.view(torch.float32), exact.view(torch.float32), numbers.view(torch.int8).view(-1, BLOCK)
 
     def _pieces(self, part: Tensor, *blocks: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        """Iterate over the values and their per-block tensors, `NUM_BLOCKS` blocks at a time."""
         values = torch.split(part[: self._num_rounded], NUM_BLOCKS * BLOCK)
         return zip(values, *(torch.split(each, NUM_BLOCKS) for each in blocks), strict=True)
 
     def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
-        """Return the bytes to send. reads_back: replace the part by the values that the receivers get."""
+        """Quantize `part`, and return the payload. With `reads_back`, also overwrite `part` with what the receivers will decode."""
         if self._error is None:
             self._error = torch.zeros(self._num_blocks, BLOCK)
         payload = torch.empty(self.num_bytes, dtype=torch.uint8)
@@ -73,8 +81,11 @@ class Rounded:
 
 
 class FinelyRounded:
-    """Like `Rounded`, for the factors of low_rank.py. Their columns have other magnitudes, so the blocks are small. They belong to another
-    basis in each step, so no error is kept. A payload has the exact elements, the scales as bfloat16, and the rounded elements."""
+    """Blockwise int8 quantization for PowerSGD factors.
+
+    The blocks are small, because the columns of a factor differ in magnitude. There is no error feedback, because the basis changes in
+    every step. A payload holds the float32 elements, the bfloat16 scales, and the int8 elements.
+    """
 
     def __init__(self, size: int, num_exact: int) -> None:
         self._num_rounded = (size - num_exact) // FINE_BLOCK * FINE_BLOCK
@@ -82,6 +93,7 @@ class FinelyRounded:
         self.num_bytes = sum(self._sizes)
 
     def _fields(self, payload: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return views of a payload's float32 elements, scales and int8 blocks."""
         exact, scales, numbers = payload.split_with_sizes(self._sizes)
         return (
             exact.view(torch.float32),
@@ -90,6 +102,7 @@ class FinelyRounded:
         )
 
     def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
+        """Quantize `part`, and return the payload. With `reads_back`, also overwrite `part` with what the receivers will decode."""
         payload, blocks = torch.empty(self.num_bytes, dtype=torch.uint8), part[: self._num_rounded].view(-1, FINE_BLOCK)
         exact, scales, numbers = self._fields(payload)
         exact.copy_(part[self._num_rounded :])
@@ -100,7 +113,7 @@ class FinelyRounded:
         return payload
 
     def decode(self, payload: Tensor, part: Tensor) -> Tensor:
-        """A block that was not finite stays so."""
+        """Dequantize a payload into `part`, and return it. A non-finite block stays non-finite."""
         exact, scales, numbers = self._fields(payload)
         part[: self._num_rounded].view(-1, FINE_BLOCK).copy_(numbers).mul_(scales.float())
         part[self._num_rounded :] = exact
@@ -108,7 +121,7 @@ class FinelyRounded:
 
 
 class Halved:
-    """Like `Rounded`, for gradients that have bfloat16."""
+    """Sends a chunk as bfloat16, for models whose gradients have that dtype."""
 
     def __init__(self, size: int) -> None:
         self.num_bytes = 2 * size

@@ -1,9 +1,9 @@
-"""Adds up large vectors with the other machines of a step.
+"""A pipelined all-reduce of large vectors between peers: a direct reduce-scatter followed by an all-gather.
 
-Each machine adds up one part of the vector: it receives this part from all others, and sends them the mean. So every machine sends and
-receives about two vectors, no matter how many machines there are, and needs only two exchanges with each of them.
+Each contributing peer owns one chunk of the vector. It receives that chunk from the others, and sends back the mean. A peer thus sends and
+receives about twice the vector's size regardless of the cluster size, in two exchanges with each other peer.
 
-The vector is cut into segments. One of them travels while the next one is still computed or rounded, and the one before is added up.
+The vector is split into segments. While one is in transit, the next is computed or quantized, and the previous one is reduced.
 """
 
 from __future__ import annotations
@@ -21,31 +21,38 @@ from grapevine.allreduce.decision import Close, WireName, weighted_mean
 from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded, Halved, Rounded
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
-#: An exchange fails after so many seconds, and one more for each of so many bytes.
+#: An exchange times out after EXCHANGE_SECONDS, plus its transfer time at SLOWEST_BYTES per second.
 EXCHANGE_SECONDS: Final = 60.0
 SLOWEST_BYTES: Final = 1_000_000
-#: Later exchanges with the same machines fail sooner. The longest of so many last ones counts as usual. An exchange may be late by that
-#: time, by `Close.grace`, or by the time that TCP needs to repeat a lost packet, whichever is longest.
+#: Later exchanges with the same peers time out sooner. The expected wait is the longest of the last NUM_LAST all-reduces. An exchange may
+#: exceed it by the same time again, by `Close.grace`, or by the time of a TCP retransmission, whichever is longest.
 NUM_LAST: Final = 10
 MIN_LATE_SECONDS: Final = 0.25
-#: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
+#: How long stragglers have to receive a result, provided that this delays the next all-reduce by at most `Close.grace`.
 LATE_SECONDS: Final = 0.5
-#: A vector has a segment for each of so many elements, but not more than the limit.
+#: The target size of a pipeline segment. Segments are larger if there would be more than MAX_SEGMENTS.
 SEGMENT_ELEMENTS: Final = 1 << 21
 MAX_SEGMENTS: Final = 64
-#: Smaller vectors are rounded and added on the event loop, because a thread would cost more than this work.
+#: Smaller vectors are quantized and reduced on the event loop, because a thread would cost more than the work itself.
 THREAD_ELEMENTS: Final = 1 << 18
-#: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
+#: Error-feedback state is kept for this many distinct vectors, for instance those of several optimizers.
 MAX_KINDS: Final = 8
 
-#: Returns the vector of this machine when its elements before an index are complete. Raises ValueError if they never will be.
+#: Returns this peer's vector once the elements before an index are ready. Raises ValueError if they never will be.
 Own: TypeAlias = Callable[[int], Awaitable[Tensor]]
-#: Gets the mean, and the range of it that has become complete. The sum no longer reads this range of the own vector.
+#: Called with the mean and its newly completed range. The all-reduce no longer reads that range of this peer's input.
 OnMean: TypeAlias = Callable[[Tensor, slice], object]
 
 
 class _Segment:
-    """A range of the vector, with one part for each owner. exact_from: the elements from this index on are never rounded."""
+    """One pipeline segment of the vector, split into a chunk for each owner.
+
+    Args:
+        span: The segment's range in the vector.
+        owners: The peers that each reduce a chunk.
+        exact_from: The index from which elements are never quantized to int8.
+        wire: The wire format.
+    """
 
     def __init__(self, whole: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
         self.whole = whole
@@ -61,11 +68,12 @@ class _Segment:
         }
 
     def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
+        """Return an owner's chunk of the vector in the wire format."""
         part = vector[self.parts[owner]]
         return self.rounded[owner].encode(part, reads_back=reads_back) if self.rounded else part
 
     def payload_for(self, owner: int, part: Tensor) -> Tensor:
-        """Return memory in which a part is received. part: where its values belong."""
+        """Return a receive buffer for an owner's chunk. With float32, this is the destination `part` itself."""
         return torch.empty(self.rounded[owner].num_bytes, dtype=torch.uint8) if self.rounded else part
 
     def decode(self, owner: int, payload: Tensor, part: Tensor) -> Tensor:
@@ -73,15 +81,19 @@ class _Segment:
 
 
 class _Exchanges(NamedTuple):
-    """The exchanges for one segment in which this machine receives something, and the memory for it."""
+    """The pending receives for one segment and their buffers, by peer id."""
 
     handles: Mapping[int, ExchangeHandle]
     payloads: Mapping[int, Tensor]
 
 
 class _Kind:
-    """What a machine remembers of the sums of one vector. waits: the longest wait in each of the last ones, and the number of its owners.
-    machines: all owners so far."""
+    """The state that persists between all-reduces of the same vector: its codecs and its timing history.
+
+    Attributes:
+        waits: For each recent all-reduce, the longest wait in seconds and the number of owners.
+        machines: The peers that were owners in a successful all-reduce.
+    """
 
     def __init__(self) -> None:
         self.waits: deque[tuple[float, int]] = deque(maxlen=NUM_LAST)
@@ -90,6 +102,7 @@ class _Kind:
         self._segments: list[_Segment] = []
 
     def segments(self, close: Close) -> list[_Segment]:
+        """Return the pipeline segments. A change of owners rebuilds them, which resets the error feedback."""
         if close.owners != self._owners:
             (size, num_exact), self._owners = close.size, close.owners
             ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS), close.wire)
@@ -97,36 +110,49 @@ class _Kind:
         return self._segments
 
     def limit(self, close: Close, slot: int) -> float:
-        """Return how many seconds this machine waits for an exchange. One that is no owner waits for both exchanges of the owners, and
-        nobody waits for it."""
+        """Return this peer's timeout for an exchange, in seconds.
+
+        A peer that only receives gets the full timeout: it has to wait for both phases, and it delays no other peer.
+        """
         limit = time_limit(4 * close.size[0])
         if slot not in close.owners or not self.machines.issuperset(close.owners):
             return limit
-        # With fewer owners, each has a larger part.
+        # With fewer owners, each has a larger chunk.
         longest = max(seconds * max(num_owners / len(close.owners), 1.0) for seconds, num_owners in self.waits)
         return min(longest + max(longest, close.grace, MIN_LATE_SECONDS), limit)
 
 
 class _Lost(Exception):
-    """The exchange with the machine in `args` has failed."""
+    """The exchange with the peer in `args[0]` failed."""
 
 
 class VectorSum:
-    """Adds up the large vectors of one machine with those of the others. slot: the number of this machine."""
+    """Runs one peer's side of the all-reduce.
+
+    Args:
+        slot: This peer's id.
+        transport: The connections to the other peers.
+    """
 
     def __init__(self, slot: int, transport: Transport) -> None:
         self._slot = slot
         self._transport = transport
         self._total = torch.zeros(0)
-        self._opened: list[tuple[ExchangeHandle, bool]] = []  # in the last sum, each with whether it receives
+        self._opened: list[tuple[ExchangeHandle, bool]] = []  # (exchange, whether it receives) of the last all-reduce
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
-        self._ended_at = 0.0  # of the last sum
+        self._ended_at = 0.0  # when the last all-reduce ended
         self._kinds: dict[object, _Kind] = {}
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
-        """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
+        """Compute the weighted mean of the peers' vectors.
 
-        vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
+        Args:
+            close: The participants, weights and wire format.
+            vector: This peer's input, or None if it only receives the mean.
+
+        Returns:
+            (mean, None) on success, or (None, the id of a peer whose exchange failed). The mean is valid until the next call.
+        """
         if self._slot in close.owners and (vector is None or vector.numel() != close.size[0]):
             return None, self._slot
 
@@ -137,15 +163,24 @@ class VectorSum:
         return await self.stream(close, own, lambda total, part: None)
 
     def release(self) -> None:
-        """Let the last result stay valid."""
+        """Hand the result buffer over to the caller, so that the next all-reduce does not overwrite it."""
         self._total = torch.zeros(0)
 
     async def stream(self, close: Close, own: Own, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
-        """Like `add_up`, for a vector that is not complete yet."""
+        """All-reduce a vector that is still being written.
+
+        Args:
+            close: The participants, weights and wire format.
+            own: Returns this peer's vector once it is ready up to the given index.
+            on_mean: Called for each completed range of the mean.
+
+        Returns:
+            (mean, None) on success, or (None, the id of a peer whose exchange failed).
+        """
         if not close.owners or not 0 <= close.size[1] <= close.size[0]:
             return None, self._slot
         await self._end_last_sum(close.grace)
-        # The loop of a late machine may still copy the last sum.
+        # A straggler's training loop may still be copying the previous result.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:
             self._total = torch.empty(close.size[0])
         total = self._total[: close.size[0]]
@@ -165,9 +200,10 @@ class VectorSum:
         return total, None
 
     async def _end_last_sum(self, grace: float) -> None:
-        """Wait until nothing uses the memory of the last sum. Late machines may still receive it.
+        """Wait until the buffers of the previous all-reduce are free. Stragglers may still be receiving its result.
 
-        If it has failed, its other exchanges end only now. Otherwise the other machines would report this one as lost."""
+        If it failed, its remaining exchanges are cancelled only now. Cancelling earlier would make other peers report this one as lost.
+        """
         if self._working is not None and not self._working.done():
             await asyncio.wait([self._working])
         late_seconds = min(max(self._ended_at + LATE_SECONDS - _now(), 0.0), grace)
@@ -195,7 +231,7 @@ class VectorSum:
 
         gradients, means, is_large = deque[_Exchanges](), deque[_Exchanges](), close.size[0] > THREAD_ELEMENTS
         vector, is_rounded = total, is_large and close.wire != "fp32"
-        # Each turn begins to scatter one segment, adds up the one before, and completes the one before that.
+        # Turn i starts to scatter segment i, reduces segment i - 1, and finishes the all-gather of segment i - 2.
         for turn in range(len(segments) + 2):
             if is_owner and turn < len(segments):
                 segment = segments[turn]
@@ -220,7 +256,7 @@ class VectorSum:
     def _mean(
         self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
     ) -> Tensor:
-        """Write the mean of this machine's part of a segment into `total`, and return what the others get."""
+        """Reduce this peer's chunk of a segment into `total`, and return its payload for the all-gather."""
         slot, part = self._slot, segment.parts[self._slot]
         vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
         weighted_mean({**vectors, slot: vector[part].float()}, {j: close.weights[j] for j in close.owners}, total[part])
@@ -232,6 +268,7 @@ class VectorSum:
         return self._kinds.setdefault((close.kind, close.size, close.wire), _Kind())
 
     async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
+        """Call a function, in a thread if `is_long`. The thread outlives a cancellation, so the next all-reduce waits for it."""
         if not is_long:
             return function(*args)
         self._working = asyncio.ensure_future(asyncio.to_thread(function, *args))
@@ -240,6 +277,7 @@ class VectorSum:
     def _exchange(
         self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
     ) -> _Exchanges:
+        """Start the sends and receives of one pipeline phase, and return the receives."""
         key, handles = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase), {}
         for j in sorted({*send, *receive}):
             handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
@@ -252,18 +290,19 @@ def _now() -> float:
 
 
 def _split(whole: slice, count: int, wire: WireName) -> list[slice]:
+    """Split a range into `count` nearly equal chunks. PowerSGD factors are split at quantization blocks."""
     unit = FINE_BLOCK if wire == "factors" else 1
     bounds = [whole.start + (whole.stop - whole.start) * i // count // unit * unit for i in range(count)]
     return [slice(*pair) for pair in pairwise([*bounds, whole.stop])]
 
 
 def time_limit(num_bytes: int) -> float:
-    """Return after how many seconds a transfer of so many bytes is given up."""
+    """Return the timeout in seconds for a transfer of this size."""
     return EXCHANGE_SECONDS + num_bytes / SLOWEST_BYTES
 
 
 async def wait_for(handles: Mapping[int, ExchangeHandle], seconds: float) -> int | None:
-    """Wait until these exchanges have ended. Return a machine with which one failed, or None. Cancel them after so many seconds."""
+    """Wait for these exchanges, and cancel them after `seconds`. Return the id of a peer whose exchange failed, or None."""
     waiting = [handle.outcome for handle in handles.values()]
     if waiting:
         unfinished: Collection[object] = waiting

@@ -1,1 +1,1 @@
-"""All-reduces the gradients of divided calls: at once, streamed in buckets, or compressed. Begin to read at gradients.py."""
+"""All-reduces the gradients of sharded passes: in one piece, streamed in buckets, or compressed. Start reading at gradients.py."""

@@ -1,7 +1,8 @@
-"""Sends the gradients of a streamed all-reduce in buckets, and receives their sum. As in DDP, this overlaps with the backward pass.
+"""A bucketed gradient all-reduce that overlaps with the backward pass, as in DDP.
 
-A bucket passes these stages, each while later buckets are still in an earlier one: flattened on the device, added up in the group of this
-host, copied to pinned memory, added up by the daemon, and copied back. The role of the process decides which stages it needs."""
+Buckets move through a pipeline: flatten on the device, all-reduce in the process group, copy to pinned memory, all-reduce through the
+daemon, and copy back. The role of the process determines which of these stages it runs.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ from grapevine.script.shared_calls.link import Link
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.shared_calls.reduction.group import BaseGroup, GroupFailed
 
-#: A vector has so many buckets, unless they would be smaller or larger than these numbers of bytes.
+#: The target number of buckets. Their size is clamped to the range from MIN_BYTES to MAX_BYTES.
 NUM_BUCKETS: Final = 16
 MIN_BYTES, MAX_BYTES = 1 << 18, 25 << 20
 #: On the CPU, a bucket only saves the time of its own transfer, so it is larger.
@@ -30,10 +31,22 @@ MIN_CPU_BYTES: Final = 1 << 22
 
 
 class Buckets:
-    """One streamed sum. role: the one that this process expects. flat: a vector on the device; None: that of the stream serves.
-    staging, group: None if the role needs none. patience: how many seconds it waits for the group.
+    """Runs one bucketed all-reduce.
 
-    is_spoiled: whether a gradient has changed after it had left. hook_seconds: how long this class has delayed a backward pass on the CPU.
+    Args:
+        layout: The position of each gradient in the flat vector.
+        role: The role that this process expects. "vector" uses only the daemon, and "group" only the process group. "gate" is the node
+            leader, which uses both and broadcasts the result to each "member".
+        link: The connection to the daemon.
+        stream: The open all-reduce, with the vector that is shared with the daemon.
+        flat: A flat buffer on the device, or None to use the stream's vector directly.
+        staging: Pinned memory for transfers, if the role needs it.
+        group: The process group, if the role needs it.
+        patience: The timeout for the group's collectives, in seconds.
+
+    Attributes:
+        is_spoiled: Whether a gradient changed after it was copied into its bucket.
+        hook_seconds: How long the hooks delayed a backward pass on the CPU.
     """
 
     def __init__(
@@ -58,13 +71,14 @@ class Buckets:
         self._numbers = {each: number for number, each in enumerate(layout.parameters)}
         self._ready: Gradients = {}
         self._num_ready = self._num_flattened = 0  # parameters at the beginning of the layout
-        self._num_returned = 0  # elements
+        self._num_returned = 0  # elements of the result received so far
         with self._guarded():
             if self._group is not None:
                 self._group.start(self._flat.device)
 
     @contextmanager
     def _guarded(self) -> Iterator[None]:
+        """Record a failure of the process group instead of raising it."""
         try:
             yield
         except GroupFailed:
@@ -72,7 +86,7 @@ class Buckets:
 
     @contextmanager
     def aborting(self) -> Iterator[None]:
-        """Give the sum up if a `with` block raises an exception."""
+        """Abort the all-reduce if the `with` block raises an exception."""
         try:
             yield
         except BaseException:
@@ -90,6 +104,7 @@ class Buckets:
             yield
 
     def _see(self, parameter: Tensor) -> None:
+        """Mark a parameter's gradient as ready, and send the buckets that it completes."""
         layout, began = self._layout, time.monotonic()
         self.is_spoiled |= self._numbers[parameter] < self._num_flattened
         if (gradient := GRAD.__get__(parameter)) is not None:
@@ -107,10 +122,12 @@ class Buckets:
     # the stages
 
     def _flatten(self, gradients: Mapping[Tensor, Tensor], stop: int) -> None:
+        """Copy the remaining gradients before parameter index `stop` into the flat buffer."""
         self._layout.write(gradients, self._flat, range(self._num_flattened, stop))
         self._num_flattened = stop
 
     def _send(self, stop: int) -> None:
+        """Start the pipeline for each bucket that ends at or before element `stop`."""
         while self._waiting and self._waiting[0].stop <= stop:
             part = self._waiting.popleft()
             if self._group is None:
@@ -119,12 +136,13 @@ class Buckets:
                 self._reducing.append((part, self._group.all_reduce(self._flat[part])))
 
     def _copy_to_host(self, part: slice, *, is_computed: bool) -> None:
+        """Start a bucket's device-to-host copy, if this process sends to the daemon."""
         if self._role in ("vector", "gate"):
             copy = self._staging and self._staging.download(self._flat, part, is_computed=is_computed)
             self._copying.append((part, copy))
 
     def _pass_on(self, *, waits: bool) -> None:
-        """Move the buckets to their next stages. waits: until all have left."""
+        """Move the buckets to their next stages. With `waits`, block until all are sent."""
         while True:
             if self._group is not None and self._reducing and self._group.has_ended(self._reducing[0][1]):
                 self._copy_to_host(self._reducing.popleft()[0], is_computed=True)
@@ -136,16 +154,17 @@ class Buckets:
                 return
 
     def _hand_over(self, part: slice, copy: Any) -> None:
+        """Pass a bucket to the daemon once its device-to-host copy completes."""
         if self._staging is not None:
             copy.synchronize()
-        if self._link.has_stream:  # otherwise it has failed
+        if self._link.has_stream:  # otherwise the all-reduce failed
             if self._flat is not self._vector:
                 self._vector[part] = (self._flat if self._staging is None else self._staging.memory)[part]
             self._link.send_progress(part.stop)
             self._take_back(waits=False)
 
     def _take_back(self, *, waits: bool) -> None:
-        """Copy the ranges of the sum that have arrived. waits: until there is a further one."""
+        """Copy newly reduced ranges back to the flat buffer. With `waits`, block until the daemon reports progress."""
         if (stop := self._link.progress(waits=waits)) > self._num_returned:
             part, self._num_returned = slice(self._num_returned, stop), stop
             if self._role == "member" or self._flat is self._vector:
@@ -158,9 +177,14 @@ class Buckets:
     # the end
 
     def finish(self, gradients: Gradients) -> bool:
-        """Send the remaining buckets, and add the sum to `.grad`. Return False if the sum has failed or is not finite.
+        """Send the remaining buckets, and add the all-reduced gradients to `.grad`.
 
-        gradients: of this process. They stay as they are unless the result is True."""
+        Args:
+            gradients: This process's local gradients. Their memory is reused on success, and left unchanged otherwise.
+
+        Returns:
+            False if the all-reduce failed or its result is not finite.
+        """
         layout = self._layout
         with self._guarded():
             if not self._has_failed:
@@ -177,12 +201,13 @@ class Buckets:
         if self._staging is not None:
             self._staging.join()
         check = torch.cat([self._flat.sum(0, keepdim=True).float(), layout.flags(self._flat).float()]).cpu()
-        # After an abort in another process, a backend may end its works with any values.
+        # If another process aborted, the backend may complete its collectives with arbitrary values.
         if is_finite := bool(check.isfinite().all()) and (self._group is None or self._group.is_intact()):
             layout.add_to_grad(self._flat, check[1:].tolist(), gradients)
         return is_finite
 
     def _receive(self) -> None:
+        """Wait for the rest of the daemon's result, and broadcast it from the node leader to its group."""
         while self._link.has_stream:
             self._take_back(waits=True)
         self._has_failed = self._role != "group" and self._num_returned < self._layout.size
@@ -192,7 +217,7 @@ class Buckets:
             self._group.wait(self._group.broadcast(self._flat), self._patience)
 
     def _abort(self) -> None:
-        """Give the sum up, and wait until nothing uses its memory."""
+        """Abort the all-reduce, and wait until its buffers are no longer in use."""
         if self._group is not None and (self._waiting or self._reducing):  # the others wait for these buckets
             self._group.fail("a process aborted an all-reduce")
         self.stream.role()

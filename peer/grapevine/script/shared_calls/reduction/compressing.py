@@ -1,8 +1,9 @@
-"""`--compress` for shared calls: two small sums (allreduce/low_rank.py) stand for the all-reduce of the gradients.
+"""PowerSGD (`--compress`) for the default engine: two small all-reduces (allreduce/low_rank.py) replace that of the gradients.
 
-Both are ordinary sums, so each has backup workers. If one is lost, the machine computes the exact gradient of all rows instead.
-Its weights then differ from those of the machines that have got the sum, often by less than the fingerprint of a call can show. So the
-fingerprint of its next sum reports the loss, and recovery/healing.py makes the weights equal again."""
+Both are ordinary all-reduces, so backup workers cover for stragglers. A peer that misses a result computes the exact gradient of the full
+batch instead. Its weights then differ from those of the other peers, often by too little for the fingerprint of a forward pass to detect.
+It therefore reports the miss in the fingerprint of its next all-reduce, and recovery/healing.py resynchronizes the weights.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +27,15 @@ from grapevine.script.shared_calls.exchanges import RATIO, Exchanges, Sum
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.shared_calls.tensors.call_context import Precision
 
-#: Residuals are dropped if none of so many last sums has used them, for instance those of an earlier model.
+#: Residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
 MAX_AGE: Final = 32
-#: The values of `Fingerprint.weights` in a second sum. Their difference is so slight that it is repaired as drift, without a message.
+#: The values of `Fingerprint.weights` in the second all-reduce. They are so close that a mismatch is repaired silently, as drift.
 IN_SYNC: Final = (1.0,)
 AFTER_LOST_SUM: Final = (1.0 + 2 * TOLERANCE,)
 
 
 def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
-    """Return the bytes of the vectors for the gradients of these parameters, before they are rounded. ratio: 0 without `--compress`."""
+    """Return the bytes to all-reduce for these parameters, before quantization. `ratio` is 0 without `--compress`."""
     whole = sum(each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters)
     return (
         4 * sum(LowRank([each.shape for each in parameters], ratio).sizes) if ratio and whole > SMALL_BYTES else whole
@@ -42,7 +43,7 @@ def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
 
 
 def compressed_fraction(parameters: Sequence[Tensor]) -> float:
-    """Return which fraction of the bytes `--compress` leaves, if the gradients travel with 8 bits without it."""
+    """Return the size of the gradients with `--compress`, relative to int8 quantization alone."""
     size = sum(each.numel() for each in parameters)
     return (
         LowRank([each.shape for each in parameters], COMPRESS_RATIO).num_bytes / size if 4 * size > SMALL_BYTES else 1.0
@@ -50,24 +51,31 @@ def compressed_fraction(parameters: Sequence[Tensor]) -> float:
 
 
 class Compressing:
-    """scale: by which a GradScaler has multiplied the last loss."""
+    """All-reduces gradients with PowerSGD, and keeps a codec for each set of parameters.
+
+    Attributes:
+        scale: The factor by which a GradScaler multiplied the last loss.
+    """
 
     def __init__(self, exchanges: Exchanges) -> None:
         self.scale = 1.0
         self._exchanges = exchanges
-        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the number of its last sum
+        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the index of its last all-reduce
         self._num_sums = self._phase = 0
         self._needs_exact = False
-        self._lost_at: Position = ()  # of the last sum, if it was lost
+        self._lost_at: Position = ()  # the position of the last all-reduce, if this peer missed its result
 
     def see_step(self, optimizer: Optimizer) -> None:
-        """Each phase of a training has its own residuals, because a GAN discards what its generator's pass gives the discriminator.
-        LBFGS estimates the curvature from differences of gradients, so it needs exact ones."""
+        """Record which optimizer stepped, which selects the codecs for the following backward passes.
+
+        Each phase has its own residuals, because a GAN discards the discriminator gradients from its generator's pass. LBFGS turns
+        compression off, because it estimates curvature from differences of gradients.
+        """
         self._phase = id(next((each for group in optimizer.param_groups for each in group["params"]), None))
         self._needs_exact = isinstance(optimizer, LBFGS)
 
     def codec_for(self, layout: Layout) -> LowRank | None:
-        """Return None if these gradients travel whole."""
+        """Return the codec for these gradients, or None if they are sent without PowerSGD."""
         if not self._exchanges.ratio or self._needs_exact or 4 * layout.size <= SMALL_BYTES:
             return None
         self._num_sums += 1
@@ -88,13 +96,23 @@ class Compressing:
         gradients: Gradients,
         compute: Callable[[Sequence[int]], object],
     ) -> bool:
-        """Add the sum to `.grad`. Return False if it is unknown, because this machine fast-forwards.
+        """All-reduce the compressed gradients, and add the result to `.grad`.
 
-        whole: the sum without compression. compute: makes `gradients` those of the rows of some machines."""
+        Args:
+            codec: The result of `codec_for`.
+            whole: Describes the all-reduce that would run without compression.
+            layout: The parameters and their order.
+            gradients: This peer's local gradients.
+            compute: Fills `gradients` with those of the given peers' shards.
+
+        Returns:
+            False if the result is unavailable because this peer is fast-forwarding.
+        """
         exchanges, device, loaded = self._exchanges, layout.device or torch.device("cpu"), set[int]()
         first, second = codec.sizes
 
         def fill(write: Callable[[Tensor], object], size: int, machines: Sequence[int], vector: Tensor) -> None:
+            """Write the factors for these peers' shards into the vector, followed by the has-gradient flags if it has room for them."""
             if loaded != set(machines):
                 codec.unload()
                 compute(machines)
@@ -109,6 +127,7 @@ class Compressing:
         def exchange(
             word: object, write: Callable[[Tensor], object], size: int, num_flags: int
         ) -> tuple[Tensor | None, bool]:
+            """Run one all-reduce of factors. Return its result or None, and whether it includes this peer's input."""
             total = whole._replace(
                 name=f"{whole.name} {word}{RATIO}{exchanges.ratio:g}",
                 fingerprint=self._fingerprint(whole) if num_flags else whole.fingerprint,
@@ -127,7 +146,7 @@ class Compressing:
                 exchanges.next_sum()
             else:
                 codec.read_first(vector, device, upload)
-                # Only machines with the same first sum may add up the second one.
+                # The checksum keeps peers with different first results out of the same second all-reduce.
                 vector, has_own = exchange(
                     crc32(vector.numpy().data), codec.write_second, second, len(layout.parameters)
                 )
@@ -143,7 +162,7 @@ class Compressing:
         if vector is None:
             if not exchanges.is_exact:
                 return False
-            exchanges.drift.see_whole_call()  # if other machines have got the sum, the weights are made equal quietly
+            exchanges.drift.see_whole_call()  # if other peers received the result, the weights are resynchronized silently
             exchanges.gain.add_recomputed({owner: rows for owner, rows in whole.rows.items() if owner not in loaded})
             compute([*whole.rows])
             targets = [*map(gradients.get, layout.parameters)]
@@ -151,7 +170,7 @@ class Compressing:
         return True
 
     def _fingerprint(self, whole: Sum) -> Fingerprint:
-        """Report a lost sum, unless this machine has loaded a state since then, or a repair follows this step anyway."""
+        """Return a fingerprint that reports a missed result, unless this peer has since loaded a state or a repair is already due."""
         needs_repair = self._lost_at > self._exchanges.status.loaded and self._exchanges.drift.source is None
         return whole.fingerprint._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
 

@@ -1,4 +1,4 @@
-"""The place of each gradient in the vector of an all-reduce."""
+"""Flattens gradients into the vector of an all-reduce, and copies the result back."""
 
 from __future__ import annotations
 
@@ -13,17 +13,25 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, STREAMED_BYTES
 from grapevine.system.torch_internals import copy_each, views_like
 
-#: `Tensor.grad`, also while `Parameter.grad` is replaced.
+#: The original `Tensor.grad` descriptor, which bypasses the property that placeholders.py installs on `Parameter.grad`.
 GRAD: Final[Any] = Tensor.grad
 
 Gradients: TypeAlias = dict[Tensor, Tensor]
 
 
 class Layout:
-    """The parameters come in reverse order, which is about that of the backward pass. Then follows one flag for each: it is above 0 if
-    the parameter has a gradient.
+    """The position of each gradient in a flat vector.
 
-    stops: where each parameter ends. device: of all parameters; None if they have several. is_streamed: whether buckets pay."""
+    The gradients are followed by one flag per parameter, which is positive if the parameter has a gradient.
+
+    Attributes:
+        parameters: The parameters in reverse order, which approximates the order of the backward pass.
+        stops: The end offset of each gradient.
+        size: The number of elements, including the flags.
+        dtype: The vector's dtype.
+        device: The device of the parameters, or None if they are on several devices.
+        is_streamed: Whether to all-reduce in buckets, which needs a large vector on a single device.
+    """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self.parameters = parameters[::-1]
@@ -39,14 +47,17 @@ class Layout:
         return vector[self.stops[-1] :]
 
     def write_flags(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, value: float = 1.0) -> None:
-        """It copies nothing from the host, because later copies would wait behind that one until the backward pass has ended."""
+        """Set the flag of each parameter to `value` if it has a gradient, and to 0 otherwise.
+
+        This avoids a host-to-device copy, which would hold up later copies until the backward pass ends.
+        """
         flags = self.flags(vector).fill_(value)
         for number, each in enumerate(self.parameters):
             if each not in gradients:
                 flags[number].zero_()
 
     def write(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, numbers: range) -> None:
-        """Copy the gradients of the parameters with these numbers into a vector. A missing one is zero."""
+        """Copy the gradients of the parameters with these indices into the vector. Missing gradients become zeros."""
         targets, sources = [], []
         parameters, start = (
             self.parameters[numbers.start : numbers.stop],
@@ -61,7 +72,13 @@ class Layout:
         _copy(targets, sources)
 
     def add_to_grad(self, vector: Tensor, flags: Sequence[float], spare: Mapping[Tensor, Tensor]) -> None:
-        """Add a sum to `.grad`. spare: gradients whose memory is free."""
+        """Add an all-reduced vector to `.grad`.
+
+        Args:
+            vector: The flat gradients.
+            flags: Nonzero for each parameter that has a gradient.
+            spare: Tensors that may be reused as `.grad`, by parameter.
+        """
         targets, sources = [], []
         for each, view, flag in zip(self.parameters, views_like(vector, self.parameters), flags, strict=True):
             if not flag:
@@ -76,7 +93,7 @@ class Layout:
 
 
 def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
-    """Copy many tensors with few kernels. On CUDA, each of these needs a single type for its targets and one for its sources."""
+    """Copy many tensors with few kernels. They are grouped by dtype, because a fused CUDA copy needs uniform sources and targets."""
     groups = defaultdict[object, list[int]](list)
     for number, (target, source) in enumerate(zip(targets, sources, strict=True)):
         if target.device == source.device:

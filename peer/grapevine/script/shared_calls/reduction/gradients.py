@@ -1,9 +1,12 @@
-"""The gradients of divided calls. Each machine collects those of its shards apart from `.grad`. They are all-reduced and added to `.grad`
-when the script first reads or sets the gradient of any parameter.
+"""Accumulates the gradients of sharded passes, and all-reduces them lazily.
 
-So the script never sees a partial gradient, accumulated batches cost one all-reduce, and what every machine computes itself, such as a
-penalty on the weights, stays exact. If the last steps have shown that a backward pass is the last one of its step, the all-reduce of large
-gradients overlaps with it (buckets.py). A wrong guess costs one all-reduce."""
+Each peer accumulates the gradients of its shards outside `.grad`. They are all-reduced and added to `.grad` when the script first reads or
+sets any parameter's gradient. The script therefore never sees a partial gradient, and gradient accumulation costs only one all-reduce.
+Terms that every peer computes itself, such as a weight penalty, stay exact.
+
+If recent steps predict that a backward pass is the last of its step, the all-reduce of large gradients overlaps with it (buckets.py). A
+wrong prediction costs one extra all-reduce.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,8 @@ from grapevine.script.shared_calls.reduction.streaming import Streaming
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.system.torch_internals import storage_id, storage_use_count
 
-#: Backward passes are kept until the all-reduce, so that the shards of a lost machine can be computed again. They take at most so many
-#: bytes, and there are at most so many.
+#: Backward passes are retained until the all-reduce, so that a lost peer's shards can be recomputed. These limits bound their memory and
+#: their number.
 MAX_BYTES: Final = 1 << 28
 MAX_PASSES: Final = 256
 
@@ -54,7 +57,7 @@ def captured(parameters: Sequence[Tensor], gradients: Gradients) -> Iterator[Non
 
 
 def _references(parameter: Tensor) -> tuple[int, int]:
-    """Return numbers that grow with the references to the gradient of a parameter, and to its memory."""
+    """Return the reference counts of a parameter's gradient and of its storage."""
     gradient = GRAD.__get__(parameter)
     if gradient is None or gradient.layout is not torch.strided:
         return 0, 0
@@ -62,7 +65,7 @@ def _references(parameter: Tensor) -> tuple[int, int]:
 
 
 def _are_held(parameters: Iterable[Tensor]) -> bool:
-    """Return whether the script can see a gradient without reading `.grad`."""
+    """Return whether the script holds a reference to a gradient, through which it could read it without accessing `.grad`."""
     probe = torch.zeros((), device="cpu")
     probe.grad = torch.zeros((), device="cpu")
     usual = _references(probe)
@@ -70,8 +73,16 @@ def _are_held(parameters: Iterable[Tensor]) -> bool:
 
 
 class Backward(NamedTuple):
-    """The backward pass of a divided call. rows: how many each machine has computed. seeds: the gradients of its results.
-    add: adds the gradients of a machine's rows, and computes them if necessary."""
+    """A sharded backward pass whose gradients are not all-reduced yet.
+
+    Attributes:
+        kind: The call signature of its forward pass.
+        parameters: The parameters that it trains.
+        rows: The number of samples in each peer's shard.
+        seeds: The gradients with respect to the outputs of the forward pass.
+        num_bytes: The memory needed to retain the pass.
+        add: Accumulates the gradients of a given peer's shard, computing them if necessary.
+    """
 
     kind: Kind
     parameters: Sequence[Tensor]
@@ -82,8 +93,14 @@ class Backward(NamedTuple):
 
 
 class PendingGradients:
-    """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them.
-    is_eager: whether each backward pass ends with an all-reduce."""
+    """Tracks the backward passes since the last all-reduce, and all-reduces their gradients on demand.
+
+    Attributes:
+        placeholders: Intercepts accesses to `.grad`, and provides zero gradients during a fast-forward.
+        own: The accumulated gradients of this peer's shards.
+        is_eager: Whether to all-reduce after every backward pass.
+        compressing: The PowerSGD state.
+    """
 
     def __init__(
         self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None, placeholders: Placeholders
@@ -94,17 +111,17 @@ class PendingGradients:
         self.compressing = Compressing(exchanges)
         self._exchanges, self._streaming = exchanges, Streaming(exchanges, group, network)
         self._passes: list[Backward] = []
-        self._seconds = 0.0  # of this machine's shards in them
-        self._last_seconds = 0.0  # of the last one
-        self._lacks_own = False  # after an exception in a later pass
-        self._has_streamed = False  # in vain, for these passes
-        self._last_upload: tuple[Stopwatch, float] | None = None  # and the seconds of the host in it
+        self._seconds = 0.0  # the compute time of this peer's shards in the pending passes
+        self._last_seconds = 0.0  # the compute time of the last pass
+        self._lacks_own = False  # whether an exception invalidated `own`
+        self._has_streamed = False  # whether a bucketed all-reduce was already tried for these passes
+        self._last_upload: tuple[Stopwatch, float] | None = None  # with the time that the host spent on it
 
     def __bool__(self) -> bool:
         return bool(self._passes)
 
     def add(self, backward: Backward) -> None:
-        """Record a pass whose own shards are in `own`."""
+        """Record a backward pass whose local gradients are already in `own`."""
         self._passes.append(backward)
         self._has_streamed = False
         if len(self._passes) == 1:
@@ -113,9 +130,17 @@ class PendingGradients:
     def run(
         self, backward: Backward, compute: Callable[[], object], device: torch.device, *, may_stream: bool
     ) -> float:
-        """Compute this machine's shards of a pass into `own`, and record it. Return how long the device has needed.
+        """Run this peer's shard of a backward pass, overlapping it with the all-reduce if possible.
 
-        may_stream: whether no other exchange follows in this pass, and each gradient is computed once."""
+        Args:
+            backward: The pass to record.
+            compute: Accumulates the local gradients into `own`.
+            device: The device that runs the pass.
+            may_stream: Whether overlap is safe: no other collective follows in this pass, and each gradient is computed only once.
+
+        Returns:
+            The compute time on the device, in seconds.
+        """
         exchanges, passes = self._exchanges, [*self._passes, backward]
         self._streaming.num_passes += bool(backward.parameters)
         may_stream = may_stream and not exchanges.ratio and self._streaming.is_last_pass(device)
@@ -128,7 +153,7 @@ class PendingGradients:
         with exchanges.inside():
             self._repair_own()
             opened = None
-            # Other parameters could get gradients from another thread while their sum is added.
+            # Overlap only if this pass covers all pending parameters. Another thread could be writing the gradients of the others.
             layout = _layout_of(passes) if may_stream and backward.parameters else None
             if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
                 opened = self._streaming.open(layout, self._sum(passes, layout, self._seconds + self._last_seconds))
@@ -141,7 +166,7 @@ class PendingGradients:
                     exchanges.gain.sheet.on("shards"),
                 ):
                     compute()
-            except BaseException:  # the script may go on, and `own` has a part of this pass
+            except BaseException:  # the script may continue, and `own` holds partial gradients of this pass
                 self.own.clear()
                 self._lacks_own = bool(self._passes)
                 raise
@@ -164,6 +189,7 @@ class PendingGradients:
         return seconds
 
     def _repair_own(self) -> None:
+        """Recompute the local gradients if an exception invalidated them."""
         if self._lacks_own:
             self.own.clear()
             for one in self._passes:
@@ -171,7 +197,7 @@ class PendingGradients:
             self._lacks_own = False
 
     def step(self) -> None:
-        """Add up before the step of an optimizer."""
+        """All-reduce the pending gradients before an optimizer step."""
         self.add_up()
         self._streaming.step()
 
@@ -180,20 +206,22 @@ class PendingGradients:
         self.placeholders.assign(parameters, is_eager=self.is_eager)
 
     def _add_up_if_seen(self) -> None:
+        """All-reduce when the script accesses `.grad`. Accesses by Grapevine or the compiler do not count."""
         if not torch.compiler.is_compiling() and self._exchanges.is_outside():
             self.add_up()
 
     def after_backward(self) -> None:
-        """Add up at once if a read of the gradients could pass unnoticed."""
+        """All-reduce immediately if the script could read the gradients without being intercepted."""
         if self._passes and (self.is_eager or (self._exchanges.is_exact and _are_held(self._passes[-1].parameters))):
             self.add_up()
 
     def limit(self) -> None:
-        """Add up early if the passes take too much memory."""
+        """All-reduce early if the retained passes exceed `MAX_PASSES` or `MAX_BYTES`."""
         if len(self._passes) >= MAX_PASSES or sum(each.num_bytes for each in self._passes) > MAX_BYTES:
             self.add_up()
 
     def discard(self) -> None:
+        """Drop the pending passes and their local gradients."""
         if self._passes:
             self.placeholders.observe(None)
         self._passes, self.own, self._seconds, self._lacks_own = [], {}, 0.0, False
@@ -237,7 +265,7 @@ class PendingGradients:
                 self.discard()
 
     def _skip_sum(self) -> None:
-        """Assign placeholders instead of the sum. Later sums keep the positions that they have in the log."""
+        """Skip the all-reduce during a fast-forward, and assign placeholders. Later all-reduces keep their positions in the log."""
         exchanges, passes = self._exchanges, self._passes
         self.discard()
         exchanges.next_sum()
@@ -248,7 +276,7 @@ class PendingGradients:
             self.add_zeros(one.parameters)
 
     def _upload(self, vector: Tensor, device: torch.device) -> Tensor:
-        """Return a sum on the device. The copy ends while the script runs, so the gain gets its time with the next sum."""
+        """Copy a result to the device. The copy is asynchronous, so its time is recorded at the next all-reduce."""
         if device.type == "cpu":
             return vector
         if self._last_upload is not None:
@@ -262,7 +290,7 @@ class PendingGradients:
         return vector
 
     def _computing(self, passes: Sequence[Backward]) -> Callable[[Sequence[int]], None]:
-        """Return a function that makes `own` the gradients of the rows of some machines."""
+        """Return a function that fills `own` with the gradients of the given peers' shards, reusing those already computed."""
         gradients, done = self.own, {self._exchanges.slot} & {machine for one in passes for machine in one.rows}
 
         def compute(machines: Sequence[int]) -> None:
@@ -311,7 +339,7 @@ class PendingGradients:
         )
 
     def _end(self, layout: Layout, num_bytes: int = 0) -> None:
-        """Record that `.grad` has the sum of all passes. num_bytes: of its factors, if it was compressed."""
+        """Record a completed all-reduce, and drop its passes. `num_bytes` is the size of the factors if it was compressed."""
         passes, num_bytes = self._passes, num_bytes or layout.size * layout.dtype.itemsize
         self._exchanges.drift.see_sum(layout.parameters)
         for one in passes:
@@ -321,4 +349,5 @@ class PendingGradients:
 
 
 def _layout_of(passes: Sequence[Backward]) -> Layout:
+    """Return the layout for the distinct parameters of these passes."""
     return Layout(list({id(each): each for one in passes for each in one.parameters}.values()))

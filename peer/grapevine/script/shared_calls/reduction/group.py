@@ -1,7 +1,8 @@
-"""A private group of torch.distributed for the processes of one host. Their gradients then stay on their devices.
+"""A private torch.distributed process group that all-reduces within one host, so that gradients stay on their devices.
 
-It is no default group, so the script and its frameworks do not see it. The leader decides for each sum whether all processes use it.
-network_group.py extends it to several hosts."""
+It is not the default group, so the script and its frameworks do not see it. The leader decides for each all-reduce whether the processes
+use it. network_group.py extends it to several hosts.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +26,16 @@ from grapevine.system.torch_internals import gloo_options, set_timeout
 
 #: "on": also use a group on the CPU, where the daemon is faster. "off": use none.
 SWITCH: Final = "GRAPEVINE_GROUP"
-#: The time limit for the start of the group, and for its proof.
+#: The timeout for connecting the group, and for its test all-reduce.
 START_SECONDS: Final = 30.0
-#: The time limit of the backend itself. It is longer than any wait here, because NCCL would end the process.
+#: The backend's own timeout. It exceeds every wait in this module, because NCCL terminates the process when it expires.
 BACKEND_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 2e-4
 LATE: Final = "a process did not answer in time"
 
 
 class GroupFailed(Exception):
-    """The group has failed, and is not used again."""
+    """The process group failed, and will not be used again."""
 
 
 class BaseGroup(ABC):
@@ -46,11 +47,11 @@ class BaseGroup(ABC):
 
     @abstractmethod
     def start(self, device: torch.device) -> None:
-        """Prepare the group for a sum. Raises GroupFailed."""
+        """Prepare the group for an all-reduce. Raises GroupFailed."""
 
     @abstractmethod
     def confirm(self) -> None:
-        """End a sum. Its result is valid if the group is intact afterwards. Raises GroupFailed."""
+        """Finish an all-reduce. Its result is valid if the group is intact afterwards. Raises GroupFailed."""
 
     @abstractmethod
     def is_intact(self) -> bool:
@@ -58,18 +59,18 @@ class BaseGroup(ABC):
 
     @abstractmethod
     def fail(self, why: str) -> None:
-        """Give the group up."""
+        """Mark the group as failed, and abort its collectives."""
 
     def all_reduce(self, tensor: Tensor) -> Any:
-        """Begin to add up a tensor in place, and return the work. Raises GroupFailed."""
+        """Start an in-place all-reduce, and return its `Work` handle. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.allreduce([tensor]))
 
     def broadcast(self, tensor: Tensor) -> Any:
-        """Begin to copy the tensor of the gate, and return the work. Raises GroupFailed."""
+        """Start a broadcast from the node leader, and return its `Work` handle. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.broadcast([tensor]))
 
     def wait(self, work: Any, seconds: float) -> None:
-        """Wait for the end of a work. Raises GroupFailed."""
+        """Wait up to `seconds` for a collective to complete. Raises GroupFailed."""
         deadline = time.monotonic() + seconds
         while not self.has_ended(work):
             if time.monotonic() > deadline:
@@ -79,12 +80,13 @@ class BaseGroup(ABC):
             time.sleep(POLL_SECONDS)
 
     def has_ended(self, work: Any) -> bool:
-        """Raises GroupFailed."""
+        """Return whether a collective has completed. Raises GroupFailed."""
         if has_ended := bool(self._guarded(work.is_completed)):
             self._guarded(work.wait)  # raises its error
         return has_ended
 
     def _guarded(self, function: Callable[[], Any]) -> Any:
+        """Call into the backend. On an error, mark the group as failed and raise GroupFailed."""
         try:
             return function()
         except (
@@ -97,15 +99,20 @@ class BaseGroup(ABC):
             raise GroupFailed from None
 
     def close(self) -> None:
-        """End all works, because they would block the device."""
+        """Abort all pending collectives, which would otherwise block the device."""
         with suppress(RuntimeError, AttributeError):
             self._backend.abort()
 
 
 class Group(BaseGroup):
-    """The group of one host. folder: one that only its processes use. rank: the number of this process; 0 is the gate.
+    """The process group of one host.
 
-    trusts_network: whether NCCL may listen on the network. It selects its interfaces once, for all groups of a process."""
+    Args:
+        folder: A private folder for the rendezvous. None disables the group.
+        rank: This process's local rank. Rank 0 is the node leader.
+        size: The number of processes.
+        trusts_network: Whether NCCL may listen on the network. NCCL selects its interfaces once, for all groups of a process.
+    """
 
     def __init__(
         self, folder: Path | None = None, rank: int = 0, size: int = 1, *, trusts_network: bool = False
@@ -116,14 +123,14 @@ class Group(BaseGroup):
         self._has_failed = folder is None or size < 2 or not dist.is_available() or os.environ.get(SWITCH) == "off"
 
     def size_for(self, device: torch.device) -> int:
-        """Return the number of processes, or 0 if the group can't add up gradients on this device."""
+        """Return the number of processes, or 0 if the group can't all-reduce on this device."""
         if not self.is_intact() or self._device not in (None, device):
             return 0
         is_usable = os.environ.get(SWITCH) == "on" if device.type == "cpu" else has_backend(device)
         return self._size if is_usable else 0
 
     def start(self, device: torch.device) -> None:
-        """Connect the processes unless they are, and prove the group with a small sum. Raises GroupFailed."""
+        """Connect the processes on first use, and verify the group with a small all-reduce. Raises GroupFailed."""
         if self._device is not None:
             return
         self._device, proofs = device, list[Any]()
@@ -144,6 +151,7 @@ class Group(BaseGroup):
             raise GroupFailed
 
     def _connect(self, device: torch.device) -> Any:
+        """Create the backend, using a file for the rendezvous."""
         assert self._folder is not None
         store = dist.FileStore(str(self._folder / "group"), self._size)  # type: ignore[attr-defined]
         store.set_timeout(timedelta(seconds=START_SECONDS))
@@ -152,10 +160,10 @@ class Group(BaseGroup):
         return make_backend(device, store, self._rank, self._size, "127.0.0.1")
 
     def confirm(self) -> None:
-        """The file that `is_intact` checks already shows an abort."""
+        """Do nothing: `is_intact` already detects an abort through a marker file."""
 
     def is_intact(self) -> bool:
-        """Return whether no process has given the group up."""
+        """Return whether no process has aborted the group."""
         if not self._has_failed and self._device is not None and self._failure.exists():
             self.fail("another process aborted the group")
         return not self._has_failed
@@ -181,7 +189,7 @@ def has_backend(device: torch.device) -> bool:
 
 
 def make_backend(device: torch.device, store: Any, rank: int, size: int, address: str) -> Any:
-    """Return the backend for a device. address: where gloo listens."""
+    """Create the backend for a device. Gloo listens on `address`."""
     make = _backend_class(device)
     if device.type == "cpu":
         options = gloo_options(make, address)
@@ -194,7 +202,7 @@ def make_backend(device: torch.device, store: Any, rank: int, size: int, address
 
 
 def _backend_class(device: torch.device) -> Any:
-    """Return the class of the backend that torch names for a device, such as NCCL, or None."""
+    """Return the class of torch's default backend for a device, such as NCCL, or None."""
     name = dist.Backend.default_device_backend_map.get(device.type, "")
     if name == "gloo":
         return getattr(dist, "ProcessGroupGloo", None) if device.type == "cpu" else None

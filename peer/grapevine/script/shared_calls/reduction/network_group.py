@@ -39,9 +39,16 @@ RELEASE_SECONDS: Final = 1.0
 
 
 class NetworkGroup(BaseGroup):
-    """One group with fixed members. Its thread connects the backend, and later releases it, because both can block.
+    """A multi-host process group with fixed members.
 
-    error: why the group has failed. num_sums: the completed all-reduces. patience: as in `Buckets`."""
+    A background thread connects the backend and later releases it, because both can block.
+
+    Attributes:
+        is_ready: Whether all members have connected.
+        error: Why the group failed.
+        num_sums: The number of completed all-reduces.
+        patience: The timeout for a collective, in seconds.
+    """
 
     def __init__(self, plan: GroupPlan, slot: int, device: torch.device) -> None:
         super().__init__(sorted(plan.hosts).index(slot), len(plan.hosts))
@@ -55,6 +62,7 @@ class NetworkGroup(BaseGroup):
         self.thread.start()
 
     def _run(self, hosts: list[str]) -> None:
+        """Connect the backend, wait until the group is closed, and release the backend."""
         with suppress(GroupFailed):
             self._backend = self._guarded(
                 lambda: make_backend(self.device, self.store, self._rank, self._size, local_address(hosts))
@@ -62,7 +70,7 @@ class NetworkGroup(BaseGroup):
             self._barrier(START_SECONDS)
             self.is_ready = True
         self._closed.wait()
-        # Gloo can't abort. Its destructor would wait for these works, and so delay the end of the process.
+        # Gloo can't abort. Its destructor would wait for these collectives, and delay the exit of the process.
         with suppress(RuntimeError):
             while self.device.type == "cpu" and not all(work.is_completed() for work in self._works):
                 time.sleep(0.05)
@@ -80,7 +88,7 @@ class NetworkGroup(BaseGroup):
 
     def all_reduce(self, tensor: Tensor) -> Any:
         options = dist.AllreduceOptions()
-        if tensor.is_cpu:  # this ends an abandoned work
+        if tensor.is_cpu:  # the timeout ends an abandoned collective
             options.timeout = timedelta(seconds=START_SECONDS + 2 * self.patience)
         self._works.append(work := self._guarded(lambda: self._backend.allreduce([tensor], options)))
         return work
@@ -92,7 +100,7 @@ class NetworkGroup(BaseGroup):
             super().wait(work, seconds)
 
     def confirm(self) -> None:
-        """A process that has aborted may have sent arbitrary values. It never enters this barrier."""
+        """Validate the all-reduce with a barrier. A process that aborted may have sent arbitrary values, but never enters it."""
         self.num_sums += 1
         try:
             self._barrier(self.patience)
@@ -127,7 +135,12 @@ class NetworkGroup(BaseGroup):
 class TrustedNetwork:
     """Keeps this process in the group that the leader announces. It exists only with `--trusted-network`.
 
-    address: returns the HOST:PORT of this peer. selected: the group, if the leader has selected it for the current all-reduce."""
+    Args:
+        address: Returns this peer's HOST:PORT.
+
+    Attributes:
+        selected: The group, if the leader selected it for the current all-reduce.
+    """
 
     def __init__(self, address: Callable[[], str]) -> None:
         self.selected: NetworkGroup | None = None
@@ -173,6 +186,7 @@ class TrustedNetwork:
         return 0 < self._num_plans <= RENDEZVOUS_SUMS
 
     def close(self) -> None:
+        """Close the group, and wait briefly for its backend to be released."""
         if self._group is not None:
             self._group.close()
             self._group.thread.join(RELEASE_SECONDS)

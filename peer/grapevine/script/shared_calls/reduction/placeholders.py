@@ -1,7 +1,8 @@
-"""The gradients of a fast-forward.
+"""Placeholder gradients for the steps that a peer skips while it fast-forwards to catch up with the run.
 
 A skipped backward pass only records which parameters have a gradient. If the script reads `.grad`, it gets an ordinary tensor of zeros,
-which later steps reuse. Optimizers and torch's other functions do not count as readers (shortcuts.py)."""
+which later steps reuse. Optimizers and torch's gradient utilities do not trigger this allocation (shortcuts.py).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,11 @@ _set_grad: Final = GRAD.__set__
 
 
 class _Zeros:
-    """A gradient that is zero at present. owner: its parameter."""
+    """A reusable all-zero gradient.
+
+    Attributes:
+        owner: A weak reference to its parameter.
+    """
 
     __slots__ = ("memory", "owner", "storage", "tensor", "version")
 
@@ -44,9 +49,13 @@ class _Zeros:
 
 
 class Placeholders:
-    """It replaces `Parameter.grad` by a property while gradients are deferred, or while there is an observer.
+    """Allocates zero gradients lazily, and reports accesses to `.grad` to an observer.
 
-    is_used: whether a fast-forward has skipped a call or a backward pass since the last `clear`."""
+    `Parameter.grad` is replaced by a property while an allocation is deferred or an observer is set.
+
+    Attributes:
+        is_used: Whether a fast-forward skipped a forward or backward pass since the last `clear`.
+    """
 
     def __init__(self) -> None:
         self.is_used = False
@@ -58,12 +67,12 @@ class Placeholders:
         self._is_hidden = self._has_property = False
 
     def observe(self, observer: Callable[[], object] | None) -> None:
-        """Call this function before each access to the gradient of a parameter."""
+        """Set the function to call before each access to a parameter's gradient. None removes it."""
         self._observer = observer
         self._update_property()
 
     def assign(self, parameters: Sequence[Tensor], *, is_eager: bool) -> None:
-        """Give a gradient to each parameter that has none. is_eager: allocate it now, because a read could pass unnoticed."""
+        """Give a placeholder to each parameter without a gradient. Use `is_eager` to allocate now if reads can't be intercepted."""
         self.is_used = True
         self._deferred.update(map(id, parameters))
         if is_eager or not all(issubclass(kind, nn.Parameter) for kind in set(map(type, parameters))):
@@ -88,6 +97,7 @@ class Placeholders:
         self._update_property()
 
     def deferred(self, parameters: Sequence[Tensor]) -> list[Tensor]:
+        """Return the parameters whose placeholder is not allocated yet."""
         self._notify()
         return [each for each in parameters if id(each) in self._deferred]
 
@@ -136,6 +146,7 @@ class Placeholders:
             self._versions.pop(id(zeros.tensor), None)
 
     def _allocate(self, parameter: Tensor) -> None:
+        """Materialize a deferred gradient. Reuse the previous zeros unless the script changed them or still holds them."""
         if (key := id(parameter)) not in self._deferred:
             return
         self._deferred.remove(key)
@@ -152,6 +163,7 @@ class Placeholders:
     # the property
 
     def _update_property(self) -> None:
+        """Install or remove the `Parameter.grad` property, depending on whether it is needed."""
         is_needed = self._observer is not None or (bool(self._deferred) and not self._is_hidden)
         if is_needed and not self._has_property:
             nn.Parameter.grad = property(self._get, self._set, lambda each: self._set(each, None))  # type: ignore[assignment]

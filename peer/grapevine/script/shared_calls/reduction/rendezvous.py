@@ -1,4 +1,4 @@
-"""The rendezvous of a process group between hosts. Its keys travel in the messages to and from the leader, so no TCPStore listens."""
+"""The rendezvous of a multi-host process group. Its keys are relayed in the leader's messages, so no TCPStore has to listen."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ _Store: Any = getattr(dist, "Store", object)  # some builds of torch lack it
 
 
 class MessageStore(_Store):  # type: ignore[misc]
-    """A `torch.distributed.Store` in memory. published: the items that this process has set, for the other processes."""
+    """An in-memory `torch.distributed.Store`.
+
+    Attributes:
+        published: The items that this process set, to be sent to the other processes.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,9 +65,10 @@ class MessageStore(_Store):  # type: ignore[misc]
 
 
 def local_address(hosts: Iterable[str]) -> str:
-    """Return the IP address from which this machine reaches the first of these hosts. No packet is sent.
+    """Return the local IP address that routes to the first reachable one of these hosts. No packet is sent.
 
-    Loopback is the last choice, because many systems map their own name to it."""
+    Loopback is the last choice, because many systems map their own name to it.
+    """
     for host in hosts:
         with suppress(OSError, ValueError):
             family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), 1, type=socket.SOCK_DGRAM)[0]

@@ -20,7 +20,7 @@ from grapevine.system.torch_internals import RUN_BACKWARD, UNSCALE_GRADIENTS
 
 @contextmanager
 def gradient_shortcuts(zeros: Placeholders) -> Iterator[None]:
-    """Replace these functions inside a `with` block."""
+    """Patch gradient clipping, unscaling, `zero_grad` and the autograd entry point for the duration of a `with` block."""
 
     def replace(shortcut: Method) -> Callable[[Method], Method]:
         def make(original: Method) -> Method:
@@ -48,6 +48,7 @@ def gradient_shortcuts(zeros: Placeholders) -> Iterator[None]:
 
 
 def _clip_norm(zeros: Placeholders, original: Method, parameters: Any, *args: Any, **options: Any) -> Any:
+    """Run `clip_grad_norm_` without allocating every deferred placeholder."""
     parameters = _as_list(parameters)
     # One placeholder of each type gives the norm its usual type and device.
     examples = {each.dtype: each for each in reversed(zeros.deferred(parameters))}
@@ -56,6 +57,7 @@ def _clip_norm(zeros: Placeholders, original: Method, parameters: Any, *args: An
 
 
 def _norm(zeros: Placeholders, original: Method, tensors: Any, *args: Any, **options: Any) -> Any:
+    """Run `get_total_norm` with one zero per dtype in place of the placeholders."""
     tensors = _as_list(tensors)
     others = [each for each in tensors if not zeros.is_zero(each)]
     if len(others) < len(tensors):
@@ -64,6 +66,7 @@ def _norm(zeros: Placeholders, original: Method, tensors: Any, *args: Any, **opt
 
 
 def _clip(zeros: Placeholders, original: Method, parameters: Any, *args: Any, **options: Any) -> None:
+    """Clip only the gradients that are not placeholders."""
     if others := zeros.split(_as_list(parameters))[1]:
         original(others, *args, **options)
 
@@ -71,7 +74,7 @@ def _clip(zeros: Placeholders, original: Method, parameters: Any, *args: Any, **
 def _unscale(
     zeros: Placeholders, original: Method, scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any
 ) -> Any:
-    """Return for each device whether a gradient has overflowed."""
+    """Unscale the gradients that are not placeholders, and return for each device whether one overflowed."""
     parameters, found = parameters_of(optimizer), {}
     skipped, others = zeros.split(parameters)
     if others:
@@ -82,6 +85,7 @@ def _unscale(
 
 
 def _zero_grad(zeros: Placeholders, original: Method, owner: Any, set_to_none: bool = True) -> None:
+    """Run `zero_grad` without writing to placeholders, which are zero already."""
     parameters = list(owner.parameters()) if isinstance(owner, nn.Module) else parameters_of(owner)
     if set_to_none:
         zeros.remove(parameters)
@@ -95,7 +99,10 @@ def _zero_grad(zeros: Placeholders, original: Method, owner: Any, set_to_none: b
 
 
 def _run_backward(zeros: Placeholders, original: Method, *args: Any, **options: Any) -> Any:
-    """A skipped call has no edges to its parameters. So those in the `inputs` of `backward` or `autograd.grad` become further roots."""
+    """Run autograd with the parameters in `inputs` as additional roots that have zero gradients.
+
+    A skipped forward pass has no graph edges to its parameters, so `backward` and `autograd.grad` would not reach them otherwise.
+    """
     if len(args) > 4 and (wanted := [each for each in args[4] if isinstance(each, nn.Parameter)]):
         args = (
             (*args[0], *wanted),

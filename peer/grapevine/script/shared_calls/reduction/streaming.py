@@ -21,22 +21,26 @@ from grapevine.script.shared_calls.reduction.group import START_SECONDS, Group
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.training.devices import has_streams
 
-#: The other processes of the group may be late by so many seconds, and by so many times the duration of the backward passes.
+#: The process group's timeout is GROUP_SECONDS plus GROUP_FACTOR times the duration of the backward passes.
 GROUP_SECONDS: Final = 2.0
 GROUP_FACTOR: Final = 3.0
-#: Between hosts, a bucket also gets the time that it needs at this number of bytes per second.
+#: Between hosts, the timeout also includes a bucket's transfer time at this many bytes per second.
 MIN_RATE: Final = 5e6
-#: The names of so many sums are remembered.
+#: The number of all-reduce names that are remembered, to recognize shard sizes that ran before.
 NUM_NAMES: Final = 64
 
 
 class Streaming:
-    """num_passes: the backward passes of the present step so far; the caller counts them."""
+    """Predicts the last backward pass of a step, and sets up bucketed all-reduces.
+
+    Attributes:
+        num_passes: The number of backward passes in the current step so far. The caller increments it.
+    """
 
     def __init__(self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None) -> None:
         self.num_passes = 0
         self._exchanges, self._group, self._network = exchanges, group, network
-        self._last_passes = deque([0, 0], maxlen=2)  # of the last steps
+        self._last_passes = deque([0, 0], maxlen=2)  # the number of backward passes in each of the last two steps
         self._may_overlap = True
         self._names: deque[str] = deque(maxlen=NUM_NAMES)
         self._staging: Staging | None = None
@@ -48,18 +52,22 @@ class Streaming:
         self.num_passes = 0
 
     def is_last_pass(self, device: torch.device) -> bool:
-        """Return whether the all-reduce should overlap with the present backward pass."""
+        """Return whether the all-reduce should overlap with the current backward pass."""
         is_usual = self._last_passes.count(self.num_passes) == 2
         return is_usual and self._may_overlap and (device.type == "cpu" or has_streams(device))
 
     def open(self, layout: Layout, total: Sum) -> Buckets | Stream | None:
-        """Begin a streamed sum. Return its buckets, or only the stream if this machine has no part in it. None: there is no such sum."""
+        """Start a bucketed all-reduce.
+
+        Returns:
+            Its buckets, only the stream if this peer does not contribute, or None if no stream could be opened.
+        """
         assert layout.device is not None
         group_size, flat, has_room = self._group.size_for(layout.device), None, True
         offer = None if self._network is None else self._network.offer(layout.device)
         has_group = bool(group_size) or (offer is not None and offer.state == "ready")
         if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
-            try:  # a backend would add in the type of the vector
+            try:  # a process group accumulates in the vector's dtype, so it gets float32
                 flat = torch.empty(
                     layout.size, dtype=torch.float32 if has_group else layout.dtype, device=layout.device
                 )
@@ -75,7 +83,7 @@ class Streaming:
         role: Role | None = "vector" if is_sender else opened.role()
         if not role:
             return opened
-        # The name has the sizes of the shards. With new ones, a compiler or cuDNN may need long in one of the processes.
+        # The name depends on the shard sizes. New sizes can trigger slow compilation or cuDNN autotuning in one of the processes.
         patience = (GROUP_SECONDS if total.name in self._names else START_SECONDS) + GROUP_FACTOR * total.seconds
         self._names += [] if total.name in self._names else [total.name]
         if self._network is not None and (selected := self._network.selected) is not None:
@@ -90,6 +98,7 @@ class Streaming:
         return Buckets(layout, role, self._exchanges.link, opened, flat, staging, group, patience)
 
     def _follow(self, device: torch.device, plan: GroupPlan) -> None:
+        """Join the multi-host process group that the leader announced."""
         if self._network is not None:  # without --trusted-network, no message can make this process listen
             self._network.follow(plan, self._exchanges.slot, device)
             if self._network.is_ready_soon:  # the speed of gRPC must not decide whether sharding pays
@@ -97,6 +106,7 @@ class Streaming:
                     kind.costs.laps.skip()
 
     def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
+        """Return pinned memory for transfers to and from the daemon, or None if this device or role needs none."""
         if device.type == "cpu" or role in ("group", "member"):
             return None
         if self._staging is None or self._staging.device != device or not self._staging.use_for(vector):
@@ -107,8 +117,17 @@ class Streaming:
     def finish(
         self, opened: Buckets | Stream, layout: Layout, gradients: Gradients, queued: Callable[[], float] = float
     ) -> bool:
-        """Add the result of `open` to `.grad`, and return whether that has worked. gradients: as in `Buckets.finish`.
-        queued: returns for how long the device was still in the backward pass."""
+        """Complete a bucketed all-reduce, and add its result to `.grad`.
+
+        Args:
+            opened: The result of `open`.
+            layout: The position of each gradient in the flat vector.
+            gradients: This peer's local gradients. Their memory is reused on success.
+            queued: Returns how many seconds of the wait the device still spent on the backward pass.
+
+        Returns:
+            Whether the all-reduce succeeded with a finite result.
+        """
         with torch.no_grad():
             stream = opened if isinstance(opened, Stream) else opened.stream
             if isinstance(opened, Stream) or not stream.role():
