@@ -37,7 +37,9 @@ class FactorSum:
     """
 
     def __init__(self, slot: int, transport: Transport, ratio: float, project: Project | None = None) -> None:
-        self._slot, self._ratio, self.project = slot, ratio, project
+        self._slot = slot
+        self._ratio = ratio
+        self.project = project
         # Each all-reduce has its own buffer, so the second can start while stragglers still receive the first.
         self._sums = VectorSum(slot, transport), VectorSum(slot, transport)
         self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the step in which it was last used
@@ -54,14 +56,20 @@ class FactorSum:
         Returns:
             (mean, None) on success, or (None, the id of the peer that failed).
         """
-        (size, num_exact), weight = close.size, close.weights.get(self._slot)
+        size, num_exact = close.size
+        weight = close.weights.get(self._slot)
         shapes = (*close.shapes, (num_exact,))
-        sizes, key = [*map(math.prod, shapes)], (close.kind, shapes)
-        is_valid = (self.project or sum(sizes) == size) and all(side >= 0 for shape in shapes for side in shape)
-        if not is_valid or (weight and (vector is None or vector.numel() != size)):
+        sizes = [math.prod(shape) for shape in shapes]
+        key = (close.kind, shapes)
+        sizes_match = self.project is not None or sum(sizes) == size
+        shapes_are_valid = all(side >= 0 for shape in shapes for side in shape)
+        lacks_input = weight and (vector is None or vector.numel() != size)
+        if not sizes_match or not shapes_are_valid or lacks_input:
             return None, self._slot
         if self.project is not None:
-            return await self._for_script(close, LowRank(shapes, self._ratio), vector if weight else None, self.project)
+            return await self._reduce_for_script(
+                close, LowRank(shapes, self._ratio), vector if weight else None, self.project
+            )
         last = self._codecs.pop(key, None)
         codec = last[1] if last and 0 < close.step - last[0] <= MAX_AGE else LowRank(shapes, self._ratio)
 
@@ -95,11 +103,12 @@ class FactorSum:
             total, lost = await self._all_reduce(close, 1, second, codec.sizes[1] - codec.num_exact)
         if total is None:
             return None, lost
-        await work(expand, total, mean := torch.empty(size))
+        mean = torch.empty(size)
+        await work(expand, total, mean)
         self._codecs = dict([*self._codecs.items(), (key, (close.step, codec))][-MAX_KINDS:])
         return mean, None
 
-    async def _for_script(
+    async def _reduce_for_script(
         self, close: Close, codec: LowRank, vector: Tensor | None, project: Project
     ) -> tuple[Tensor | None, int | None]:
         """Run both all-reduces for a script, which computes the factors itself.
@@ -109,12 +118,14 @@ class FactorSum:
         """
         if sum(codec.sizes) + 1 != close.size[0]:
             return None, self._slot
-        first, second, _ = (result := torch.zeros(close.size[0])).split_with_sizes([*codec.sizes, 1])
+        result = torch.zeros(close.size[0])
+        first, second, _ = result.split_with_sizes([*codec.sizes, 1])
         mean, lost = await self._all_reduce(close, 0, first if vector is None else vector[: len(first)], len(first))
         if mean is None:
             return None, lost
         first.copy_(mean)
-        if (own := second if vector is None else await project(first)) is None:
+        own = second if vector is None else await project(first)
+        if own is None:
             return None, self._slot
         mean, lost = await self._all_reduce(close, 1, own, len(second) - codec.num_exact)
         if mean is None:

@@ -17,7 +17,7 @@ from torch import Tensor
 #: The scripts of one daemon receive the leader's decision for an all-reduce within this many seconds of each other.
 DECISION_SECONDS: Final = 1.0
 #: The number of elements that are summed at a time, so that they stay in the CPU cache.
-PIECE: Final = 1 << 17
+CHUNK_ELEMENTS: Final = 1 << 17
 #: Up to this many elements in total are summed or copied on the event loop, because handing them to a thread would take longer.
 INLINE: Final = 1 << 21
 
@@ -46,12 +46,14 @@ class HostSum:
         self._events = asyncio.get_running_loop()
         self.result: asyncio.Future[tuple[Tensor, int] | None] = self._events.create_future()
         self.senders = senders
-        self._size, self._grace = size, grace
+        self._size = size
+        self._grace = grace
         self._vectors: dict[int, Tensor] = {}
         self._filled = dict.fromkeys(senders, 0)
         self._num_added = 0
         self._has_changed = asyncio.Event()
-        self._began_at, self._deadline = self._events.time(), math.inf
+        self._began_at = self._events.time()
+        self._deadline = math.inf
         self._timer = self._events.call_later(DECISION_SECONDS, self.fail)
 
     def begin(self, seconds: float) -> None:
@@ -63,7 +65,9 @@ class HostSum:
         """Record that the elements of a vector before `stop` are complete."""
         if sender not in self._filled or self.result.done():
             return
-        self._vectors[sender], self._filled[sender], now = vector, stop, self._events.time()
+        self._vectors[sender] = vector
+        self._filled[sender] = stop
+        now = self._events.time()
         if stop >= self._size:
             self._deadline = min(self._deadline, now + max(self._grace, now - self._began_at))
         self._has_changed.set()
@@ -88,7 +92,9 @@ class HostSum:
 
     def publish(self, vector: Tensor, part: slice, factor: int) -> None:
         """Pass a completed range of the result to the listeners."""
-        for listener in () if self.result.done() else self.listeners:
+        if self.result.done():
+            return
+        for listener in self.listeners:
             listener(vector, part, factor)
 
     async def add_up(self, stop: int, total: Tensor | None, most: int = 0) -> tuple[Tensor, int]:
@@ -114,10 +120,11 @@ class HostSum:
                     await self._has_changed.wait()
         vectors = [self._vectors[each] for each in self.senders] if not self.result.done() else []
         stop = max(stop, min(most, *self._filled.values()))
-        if vectors and total is not None and len(vectors) * (stop - self._num_added) <= INLINE:
-            _add(vectors, total, self._num_added, stop)
-        elif vectors and total is not None:
-            await asyncio.to_thread(_add, vectors, total, self._num_added, stop)
+        if vectors and total is not None:
+            if len(vectors) * (stop - self._num_added) <= INLINE:
+                _add(vectors, total, self._num_added, stop)
+            else:
+                await asyncio.to_thread(_add, vectors, total, self._num_added, stop)
         if self.result.done():  # a script may have changed its vector meanwhile
             raise SumFailed
         self._num_added = stop
@@ -126,8 +133,8 @@ class HostSum:
 
 def _add(vectors: Sequence[Tensor], total: Tensor, start: int, stop: int) -> None:
     """Write the sum of a range of the vectors into `total`, accumulating in float32."""
-    for at in range(start, stop, PIECE):
-        part = slice(at, min(at + PIECE, stop))
+    for at in range(start, stop, CHUNK_ELEMENTS):
+        part = slice(at, min(at + CHUNK_ELEMENTS, stop))
         first, *others = (each[part] for each in vectors)
         out = total[part]
         if others and first.dtype is others[0].dtype is torch.float32:

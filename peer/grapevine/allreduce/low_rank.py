@@ -36,11 +36,15 @@ def rank_of(shape: Sequence[int], ratio: float) -> int | None:
     Returns:
         The rank, 0 if the tensor is only quantized to int8, or None if it is sent uncompressed.
     """
-    if len(shape) < 2 or (size := math.prod(shape)) < MIN_ELEMENTS:
+    size = math.prod(shape)
+    if len(shape) < 2 or size < MIN_ELEMENTS:
         return None
     sides = shape[0] + size // shape[0]
     rank = max(round(4 * size / sides / ratio), 1)
-    return 0 if ratio <= 4 or rank * sides >= size or (len(shape) == 2 and min(shape) <= LOW_RANK) else rank
+    int8_suffices = ratio <= 4
+    factors_save_nothing = rank * sides >= size
+    is_low_rank = len(shape) == 2 and min(shape) <= LOW_RANK
+    return 0 if int8_suffices or factors_save_nothing or is_low_rank else rank
 
 
 def _padded(count: int) -> int:
@@ -61,7 +65,8 @@ class _Matrix:
     """
 
     def __init__(self, shape: Sequence[int], rank: int, start: int) -> None:
-        self.shape, self.rank = (shape[0], math.prod(shape[1:])), rank
+        self.shape = (shape[0], math.prod(shape[1:]))
+        self.rank = rank
         self.first = slice(start, start + rank * shape[0])
         self.residual: Tensor | None = None
         self._q: Tensor | None = None
@@ -97,20 +102,23 @@ class LowRank:
     """
 
     def __init__(self, shapes: Sequence[Sequence[int]], ratio: float) -> None:
-        ranks, first, second = [rank_of(shape, ratio) for shape in shapes], 0, 0
+        ranks = [rank_of(shape, ratio) for shape in shapes]
+        first = second = 0
         self._matrices: dict[int, _Matrix] = {}
         self._places: dict[int, slice] = {}  # the position of each tensor in the second vector
         for number in sorted(range(len(shapes)), key=lambda number: ranks[number] is None):
             count = math.prod(shapes[number])
             if rank := ranks[number]:
                 matrix = self._matrices[number] = _Matrix(shapes[number], rank, first)
-                first, count = _padded(matrix.first.stop), rank * matrix.shape[1]
+                first = _padded(matrix.first.stop)
+                count = rank * matrix.shape[1]
             self._places[number] = slice(second, second + count)
             second += count if rank is None else _padded(count)
         self.sizes = first, second
         self.num_exact = sum(math.prod(shape) for shape, rank in zip(shapes, ranks, strict=True) if rank is None)
         self._loaded: dict[int, Tensor] = {}
-        self._scale, self._num_idle = 1.0, 0
+        self._scale = 1.0
+        self._num_idle = 0
 
     @property
     def num_bytes(self) -> int:
@@ -160,7 +168,8 @@ class LowRank:
         This needs float64, which accelerators may lack, so it runs on the device only with CUDA.
         """
         if device is not None and device.type == "cuda":
-            total, device = upload(total, device), None
+            total = upload(total, device)
+            device = None
         bases = torch.empty_like(total)
         for matrix in self._matrices.values():
             bases[matrix.first].view(matrix.rank, -1).copy_(_orthonormal(total[matrix.first].view(matrix.rank, -1)))
@@ -189,8 +198,9 @@ class LowRank:
         for _, matrix, residual in self._active():
             residual.addmm_(matrix.p.to(residual.device).T, matrix.own_q, alpha=-1)
         self._loaded = {}
-        for matrix in self._matrices.values() if not is_finite or self._num_idle > MAX_IDLE else ():
-            matrix.residual = None
+        if not is_finite or self._num_idle > MAX_IDLE:
+            for matrix in self._matrices.values():
+                matrix.residual = None
         for number, target in enumerate(targets):
             if target is not None:
                 self._expand(number, total[self._places[number]].to(target.device), target, is_finite)

@@ -35,7 +35,8 @@ class Pending:
     def __init__(self, sizes: Sequence[int]) -> None:
         self.sizes = sizes
         self._sums = _zeros(sum(sizes)).split_with_sizes(sizes)
-        self._weights, self._present = [0.0] * len(sizes), [False] * len(sizes)
+        self._weights = [0.0] * len(sizes)
+        self._present = [False] * len(sizes)
 
     def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
         """Add `weight * values` to a slot."""
@@ -65,7 +66,9 @@ class Pending:
 
     def clear(self, slots: Sequence[int] | None = None) -> None:
         """Reset the given slots, or all slots by default."""
-        for slot in range(len(self.sizes)) if slots is None else slots:
+        if slots is None:
+            slots = range(len(self.sizes))
+        for slot in slots:
             self._weights[slot] = 0.0
 
     def parts(self, slots: Sequence[int], values: Tensor) -> Sequence[Tensor]:

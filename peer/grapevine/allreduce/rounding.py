@@ -34,7 +34,8 @@ class Rounded:
     """
 
     def __init__(self, size: int, num_exact: int) -> None:
-        self._num_rounded, self._num_blocks = size - num_exact, num_blocks(size - num_exact)
+        self._num_rounded = size - num_exact
+        self._num_blocks = num_blocks(self._num_rounded)
         self._sizes = [4 * self._num_blocks, 4 * num_exact, BLOCK * self._num_blocks]
         self.num_bytes = sum(self._sizes)
         self._error: Tensor | None = None  # only a sender has one
@@ -54,7 +55,8 @@ class Rounded:
         if self._error is None:
             self._error = torch.zeros(self._num_blocks, BLOCK)
         payload = torch.empty(self.num_bytes, dtype=torch.uint8)
-        (all_scales, exact, all_numbers), scratch = self._fields(payload), torch.empty_like(self._error[:NUM_BLOCKS])
+        all_scales, exact, all_numbers = self._fields(payload)
+        scratch = torch.empty_like(self._error[:NUM_BLOCKS])
         for values, wanted, scales, numbers in self._pieces(part, self._error, all_scales, all_numbers):
             wanted.view(-1)[: len(values)].add_(values)
             sent = INT8.encode_blocks(wanted, scales, numbers, scratch[: len(wanted)]).mul_(scales[:, None])
@@ -103,7 +105,8 @@ class FinelyRounded:
 
     def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
         """Quantize `part`, and return the payload. With `reads_back`, also overwrite `part` with what the receivers will decode."""
-        payload, blocks = torch.empty(self.num_bytes, dtype=torch.uint8), part[: self._num_rounded].view(-1, FINE_BLOCK)
+        payload = torch.empty(self.num_bytes, dtype=torch.uint8)
+        blocks = part[: self._num_rounded].view(-1, FINE_BLOCK)
         exact, scales, numbers = self._fields(payload)
         exact.copy_(part[self._num_rounded :])
         scales.copy_(blocks.abs().amax(1, keepdim=True).div_(126).clamp_(min=1e-37))  # 126, because this copy rounds

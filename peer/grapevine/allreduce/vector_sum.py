@@ -39,7 +39,7 @@ THREAD_ELEMENTS: Final = 1 << 18
 MAX_KINDS: Final = 8
 
 #: Returns this peer's vector once the elements before an index are ready. Raises ValueError if they never will be.
-Own: TypeAlias = Callable[[int], Awaitable[Tensor]]
+AwaitInput: TypeAlias = Callable[[int], Awaitable[Tensor]]
 #: Called with the mean and its newly completed range. The all-reduce no longer reads that range of this peer's input.
 OnMean: TypeAlias = Callable[[Tensor, slice], object]
 
@@ -54,30 +54,31 @@ class _Segment:
         wire: The wire format.
     """
 
-    def __init__(self, whole: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
-        self.whole = whole
-        self.parts = dict(zip(owners, _split(whole, len(owners), wire), strict=True))
-        self.rounded = {
-            owner: Halved(part.stop - part.start)
-            if wire == "bf16"
-            else (FinelyRounded if wire == "factors" else Rounded)(
-                part.stop - part.start, max(part.stop - max(exact_from, part.start), 0)
-            )
-            for owner, part in self.parts.items()
-            if wire != "fp32"
-        }
+    def __init__(self, span: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
+        self.span = span
+        self.parts = dict(zip(owners, _split(span, len(owners), wire), strict=True))
+        self.quantizers: dict[int, Halved | FinelyRounded | Rounded] = {}
+        for owner, part in self.parts.items():
+            size = part.stop - part.start
+            num_exact = max(part.stop - max(exact_from, part.start), 0)
+            if wire == "bf16":
+                self.quantizers[owner] = Halved(size)
+            elif wire == "factors":
+                self.quantizers[owner] = FinelyRounded(size, num_exact)
+            elif wire != "fp32":
+                self.quantizers[owner] = Rounded(size, num_exact)
 
     def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
         """Return an owner's chunk of the vector in the wire format."""
         part = vector[self.parts[owner]]
-        return self.rounded[owner].encode(part, reads_back=reads_back) if self.rounded else part
+        return self.quantizers[owner].encode(part, reads_back=reads_back) if self.quantizers else part
 
     def payload_for(self, owner: int, part: Tensor) -> Tensor:
         """Return a receive buffer for an owner's chunk. With float32, this is the destination `part` itself."""
-        return torch.empty(self.rounded[owner].num_bytes, dtype=torch.uint8) if self.rounded else part
+        return torch.empty(self.quantizers[owner].num_bytes, dtype=torch.uint8) if self.quantizers else part
 
     def decode(self, owner: int, payload: Tensor, part: Tensor) -> Tensor:
-        return self.rounded[owner].decode(payload, part) if self.rounded else payload
+        return self.quantizers[owner].decode(payload, part) if self.quantizers else payload
 
 
 class _Exchanges(NamedTuple):
@@ -104,7 +105,8 @@ class _Kind:
     def segments(self, close: Close) -> list[_Segment]:
         """Return the pipeline segments. A change of owners rebuilds them, which resets the error feedback."""
         if close.owners != self._owners:
-            (size, num_exact), self._owners = close.size, close.owners
+            size, num_exact = close.size
+            self._owners = close.owners
             ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS), close.wire)
             self._segments = [_Segment(each, close.owners, size - num_exact, close.wire) for each in ranges]
         return self._segments
@@ -122,7 +124,7 @@ class _Kind:
         return min(longest + max(longest, close.grace, MIN_LATE_SECONDS), limit)
 
 
-class _Lost(Exception):
+class _ExchangeFailed(Exception):
     """The exchange with the peer in `args[0]` failed."""
 
 
@@ -141,7 +143,7 @@ class VectorSum:
         self._opened: list[tuple[ExchangeHandle, bool]] = []  # (exchange, whether it receives) of the last all-reduce
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
         self._ended_at = 0.0  # when the last all-reduce ended
-        self._kinds: dict[object, _Kind] = {}
+        self._histories: dict[object, _Kind] = {}
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Compute the weighted mean of the peers' vectors.
@@ -166,7 +168,7 @@ class VectorSum:
         """Hand the result buffer over to the caller, so that the next all-reduce does not overwrite it."""
         self._total = torch.zeros(0)
 
-    async def stream(self, close: Close, own: Own, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
+    async def stream(self, close: Close, own: AwaitInput, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
         """All-reduce a vector that is still being written.
 
         Args:
@@ -179,15 +181,16 @@ class VectorSum:
         """
         if not close.owners or not 0 <= close.size[1] <= close.size[0]:
             return None, self._slot
-        await self._end_last_sum(close.grace)
+        await self._finish_previous(close.grace)
         # A straggler's training loop may still be copying the previous result.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:
             self._total = torch.empty(close.size[0])
         total = self._total[: close.size[0]]
-        kind, waits = self._kind_of(close), [0.0]
+        kind = self._history_of(close)
+        waits = [0.0]
         try:
-            await self._add_up(close, kind, own, on_mean, total, waits)
-        except _Lost as lost:
+            await self._run_pipeline(close, kind, own, on_mean, total, waits)
+        except _ExchangeFailed as lost:
             return None, lost.args[0]
         except ValueError:  # a vector was invalid, or an exchange of a later step has begun
             return None, self._slot
@@ -199,7 +202,7 @@ class VectorSum:
             kind.machines.update(close.owners)
         return total, None
 
-    async def _end_last_sum(self, grace: float) -> None:
+    async def _finish_previous(self, grace: float) -> None:
         """Wait until the buffers of the previous all-reduce are free. Stragglers may still be receiving its result.
 
         If it failed, its remaining exchanges are cancelled only now. Cancelling earlier would make other peers report this one as lost.
@@ -212,12 +215,15 @@ class VectorSum:
             await wait_for(dict(enumerate(handles)), seconds)
         self._opened.clear()
 
-    async def _add_up(
-        self, close: Close, kind: _Kind, own: Own, on_mean: OnMean, total: Tensor, waits: list[float]
+    async def _run_pipeline(
+        self, close: Close, kind: _Kind, own: AwaitInput, on_mean: OnMean, total: Tensor, waits: list[float]
     ) -> None:
         """Write the mean into `total`, and add the duration of each wait to `waits`."""
-        slot, segments, limit = self._slot, kind.segments(close), kind.limit(close, self._slot)
-        is_owner, others = slot in close.owners, [j for j in close.owners if j != slot]
+        slot = self._slot
+        segments = kind.segments(close)
+        limit = kind.limit(close, slot)
+        is_owner = slot in close.owners
+        others = [j for j in close.owners if j != slot]
 
         async def received(exchanges: _Exchanges) -> Mapping[int, Tensor]:
             began = _now()
@@ -226,46 +232,53 @@ class VectorSum:
             finally:
                 waits.append(_now() - began)
             if lost is not None:
-                raise _Lost(lost)
+                raise _ExchangeFailed(lost)
             return exchanges.payloads
 
-        gradients, means, is_large = deque[_Exchanges](), deque[_Exchanges](), close.size[0] > THREAD_ELEMENTS
-        vector, is_rounded = total, is_large and close.wire != "fp32"
+        gradients = deque[_Exchanges]()
+        means = deque[_Exchanges]()
+        is_large = close.size[0] > THREAD_ELEMENTS
+        is_quantized = is_large and close.wire != "fp32"
+        vector = total
         # Turn i starts to scatter segment i, reduces segment i - 1, and finishes the all-gather of segment i - 2.
         for turn in range(len(segments) + 2):
             if is_owner and turn < len(segments):
                 segment = segments[turn]
-                vector = await own(segment.whole.stop)
-                send = {j: await self._work(segment.encode, j, vector, is_long=is_rounded) for j in others}
+                vector = await own(segment.span.stop)
+                send = {j: await self._work(segment.encode, j, vector, is_long=is_quantized) for j in others}
                 receive = {j: segment.payload_for(slot, torch.empty_like(total[segment.parts[slot]])) for j in others}
                 gradients.append(self._exchange(close, 2 * turn, send, receive))
             if 0 < turn <= len(segments):
-                segment, send = segments[turn - 1], {}
+                segment = segments[turn - 1]
+                send = {}
                 if is_owner:
                     payloads = await received(gradients.popleft())
-                    mean = await self._work(self._mean, close, segment, payloads, vector, total, is_long=is_large)
+                    mean = await self._work(
+                        self._reduce_chunk, close, segment, payloads, vector, total, is_long=is_large
+                    )
                     send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
                 receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
                 means.append(self._exchange(close, 2 * turn + 1, send, receive))
             if turn > 1:
                 segment = segments[turn - 2]
                 for j, payload in (await received(means.popleft())).items():
-                    await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=is_rounded)
-                on_mean(total, segment.whole)
+                    await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=is_quantized)
+                on_mean(total, segment.span)
 
-    def _mean(
+    def _reduce_chunk(
         self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
     ) -> Tensor:
         """Reduce this peer's chunk of a segment into `total`, and return its payload for the all-gather."""
-        slot, part = self._slot, segment.parts[self._slot]
+        slot = self._slot
+        part = segment.parts[slot]
         vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
         weighted_mean({**vectors, slot: vector[part].float()}, {j: close.weights[j] for j in close.owners}, total[part])
         return segment.encode(slot, total, reads_back=True)
 
-    def _kind_of(self, close: Close) -> _Kind:
-        if len(self._kinds) > MAX_KINDS:
-            self._kinds.clear()
-        return self._kinds.setdefault((close.kind, close.size, close.wire), _Kind())
+    def _history_of(self, close: Close) -> _Kind:
+        if len(self._histories) > MAX_KINDS:
+            self._histories.clear()
+        return self._histories.setdefault((close.kind, close.size, close.wire), _Kind())
 
     async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
         """Call a function, in a thread if `is_long`. The thread outlives a cancellation, so the next all-reduce waits for it."""
@@ -278,7 +291,8 @@ class VectorSum:
         self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
     ) -> _Exchanges:
         """Start the sends and receives of one pipeline phase, and return the receives."""
-        key, handles = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase), {}
+        key = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase)
+        handles = {}
         for j in sorted({*send, *receive}):
             handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
             self._opened.append((handles[j], j in receive))
@@ -289,11 +303,11 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _split(whole: slice, count: int, wire: WireName) -> list[slice]:
+def _split(span: slice, count: int, wire: WireName) -> list[slice]:
     """Split a range into `count` nearly equal chunks. PowerSGD factors are split at quantization blocks."""
     unit = FINE_BLOCK if wire == "factors" else 1
-    bounds = [whole.start + (whole.stop - whole.start) * i // count // unit * unit for i in range(count)]
-    return [slice(*pair) for pair in pairwise([*bounds, whole.stop])]
+    bounds = [span.start + (span.stop - span.start) * i // count // unit * unit for i in range(count)]
+    return [slice(*pair) for pair in pairwise([*bounds, span.stop])]
 
 
 def time_limit(num_bytes: int) -> float:

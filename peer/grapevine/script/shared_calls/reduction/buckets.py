@@ -25,7 +25,8 @@ from grapevine.script.shared_calls.reduction.group import BaseGroup, GroupFailed
 
 #: The target number of buckets. Their size is clamped to the range from MIN_BYTES to MAX_BYTES.
 NUM_BUCKETS: Final = 16
-MIN_BYTES, MAX_BYTES = 1 << 18, 25 << 20
+MIN_BYTES: Final = 1 << 18
+MAX_BYTES: Final = 25 << 20
 #: On the CPU, a bucket only saves the time of its own transfer, so it is larger.
 MIN_CPU_BYTES: Final = 1 << 22
 
@@ -60,12 +61,20 @@ class Buckets:
         group: BaseGroup | None,
         patience: float,
     ) -> None:
-        self.is_spoiled, self.hook_seconds = False, 0.0
-        self._layout, self._role, self._link, self.stream = layout, role, link, stream
-        self._flat, self._vector = stream.vector if flat is None else flat, stream.vector
-        self._staging, self._group, self._patience = staging, group, patience
+        self.is_spoiled = False
+        self.hook_seconds = 0.0
+        self.stream = stream
+        self._layout = layout
+        self._role = role
+        self._link = link
+        self._flat = stream.vector if flat is None else flat
+        self._vector = stream.vector
+        self._staging = staging
+        self._group = group
+        self._patience = patience
         self._has_failed = False
-        self._waiting = deque(_cut(layout, MIN_CPU_BYTES if self._flat.is_cpu else MIN_BYTES))  # not flattened yet
+        min_bytes = MIN_CPU_BYTES if self._flat.is_cpu else MIN_BYTES
+        self._waiting = deque(_bucket_ranges(layout, min_bytes))  # not flattened yet
         self._reducing: deque[tuple[slice, Any]] = deque()
         self._copying: deque[tuple[slice, Any]] = deque()
         self._numbers = {each: number for number, each in enumerate(layout.parameters)}
@@ -99,14 +108,18 @@ class Buckets:
     def watching(self) -> Iterator[None]:
         """Send each bucket as soon as the backward pass inside a `with` block has computed it."""
         with self.aborting(), ExitStack() as hooks:
-            for each in filter(attrgetter("requires_grad"), self._layout.parameters) if len(self._waiting) > 1 else ():
-                hooks.callback(each.register_post_accumulate_grad_hook(self._see).remove)  # type: ignore[no-untyped-call]
+            if len(self._waiting) > 1:
+                for each in filter(attrgetter("requires_grad"), self._layout.parameters):
+                    handle = each.register_post_accumulate_grad_hook(self._on_gradient_ready)  # type: ignore[no-untyped-call]
+                    hooks.callback(handle.remove)
             yield
 
-    def _see(self, parameter: Tensor) -> None:
+    def _on_gradient_ready(self, parameter: Tensor) -> None:
         """Mark a parameter's gradient as ready, and send the buckets that it completes."""
-        layout, began = self._layout, time.monotonic()
-        self.is_spoiled |= self._numbers[parameter] < self._num_flattened
+        layout = self._layout
+        began = time.monotonic()
+        if self._numbers[parameter] < self._num_flattened:
+            self.is_spoiled = True
         if (gradient := GRAD.__get__(parameter)) is not None:
             self._ready[parameter] = gradient
         while self._num_ready < len(layout.parameters) and layout.parameters[self._num_ready] in self._ready:
@@ -116,8 +129,9 @@ class Buckets:
             with self._guarded(), torch.no_grad():
                 self._flatten(self._ready, self._num_ready)
                 self._send(layout.stops[self._num_ready - 1])
-                self._pass_on(waits=False)
-        self.hook_seconds += time.monotonic() - began if self._flat.is_cpu else 0.0
+                self._advance_pipeline(waits=False)
+        if self._flat.is_cpu:
+            self.hook_seconds += time.monotonic() - began
 
     # the stages
 
@@ -141,19 +155,19 @@ class Buckets:
             copy = self._staging and self._staging.download(self._flat, part, is_computed=is_computed)
             self._copying.append((part, copy))
 
-    def _pass_on(self, *, waits: bool) -> None:
+    def _advance_pipeline(self, *, waits: bool) -> None:
         """Move the buckets to their next stages. With `waits`, block until all are sent."""
         while True:
             if self._group is not None and self._reducing and self._group.has_ended(self._reducing[0][1]):
                 self._copy_to_host(self._reducing.popleft()[0], is_computed=True)
             elif self._copying and (waits or self._copying[0][1] is None or self._copying[0][1].query()):
-                self._hand_over(*self._copying.popleft())
+                self._send_to_daemon(*self._copying.popleft())
             elif self._group is not None and self._reducing and waits:
                 self._group.wait(self._reducing[0][1], self._patience)
             else:
                 return
 
-    def _hand_over(self, part: slice, copy: Any) -> None:
+    def _send_to_daemon(self, part: slice, copy: Any) -> None:
         """Pass a bucket to the daemon once its device-to-host copy completes."""
         if self._staging is not None:
             copy.synchronize()
@@ -161,12 +175,13 @@ class Buckets:
             if self._flat is not self._vector:
                 self._vector[part] = (self._flat if self._staging is None else self._staging.memory)[part]
             self._link.send_progress(part.stop)
-            self._take_back(waits=False)
+            self._copy_result_back(waits=False)
 
-    def _take_back(self, *, waits: bool) -> None:
+    def _copy_result_back(self, *, waits: bool) -> None:
         """Copy newly reduced ranges back to the flat buffer. With `waits`, block until the daemon reports progress."""
         if (stop := self._link.progress(waits=waits)) > self._num_returned:
-            part, self._num_returned = slice(self._num_returned, stop), stop
+            part = slice(self._num_returned, stop)
+            self._num_returned = stop
             if self._role == "member" or self._flat is self._vector:
                 return
             if self._staging is None:
@@ -191,7 +206,7 @@ class Buckets:
                 self._flatten(gradients, len(layout.parameters))
                 layout.write_flags(gradients, self._flat, torch.nan if self.is_spoiled else 1.0)
                 self._send(layout.size)
-                self._pass_on(waits=True)
+                self._advance_pipeline(waits=True)
                 self._receive()
                 if self._group is not None:
                     self._group.confirm()
@@ -202,14 +217,16 @@ class Buckets:
             self._staging.join()
         check = torch.cat([self._flat.sum(0, keepdim=True).float(), layout.flags(self._flat).float()]).cpu()
         # If another process aborted, the backend may complete its collectives with arbitrary values.
-        if is_finite := bool(check.isfinite().all()) and (self._group is None or self._group.is_intact()):
+        is_finite = bool(check.isfinite().all())
+        is_valid = is_finite and (self._group is None or self._group.is_intact())
+        if is_valid:
             layout.add_to_grad(self._flat, check[1:].tolist(), gradients)
-        return is_finite
+        return is_valid
 
     def _receive(self) -> None:
         """Wait for the rest of the daemon's result, and broadcast it from the node leader to its group."""
         while self._link.has_stream:
-            self._take_back(waits=True)
+            self._copy_result_back(waits=True)
         self._has_failed = self._role != "group" and self._num_returned < self._layout.size
         if self._group is not None and self._role != "group" and not self._has_failed:
             if self._staging is not None:
@@ -228,7 +245,7 @@ class Buckets:
             self._staging.wait()
 
 
-def _cut(layout: Layout, min_bytes: int) -> list[slice]:
+def _bucket_ranges(layout: Layout, min_bytes: int) -> list[slice]:
     """Return the buckets. The last one has all flags, so it is never complete during the backward pass."""
     num_bytes = min(max(layout.size * layout.dtype.itemsize // NUM_BUCKETS + 1, min_bytes), MAX_BYTES)
     starts = range(0, max(layout.stops[-1], 1), num_bytes // layout.dtype.itemsize)

@@ -36,18 +36,18 @@ AFTER_LOST_SUM: Final = (1.0 + 2 * TOLERANCE,)
 
 def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
     """Return the bytes to all-reduce for these parameters, before quantization. `ratio` is 0 without `--compress`."""
-    whole = sum(each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters)
-    return (
-        4 * sum(LowRank([each.shape for each in parameters], ratio).sizes) if ratio and whole > SMALL_BYTES else whole
-    )
+    uncompressed = sum(each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters)
+    if ratio and uncompressed > SMALL_BYTES:
+        return 4 * sum(LowRank([each.shape for each in parameters], ratio).sizes)
+    return uncompressed
 
 
 def compressed_fraction(parameters: Sequence[Tensor]) -> float:
     """Return the size of the gradients with `--compress`, relative to int8 quantization alone."""
     size = sum(each.numel() for each in parameters)
-    return (
-        LowRank([each.shape for each in parameters], COMPRESS_RATIO).num_bytes / size if 4 * size > SMALL_BYTES else 1.0
-    )
+    if 4 * size <= SMALL_BYTES:
+        return 1.0
+    return LowRank([each.shape for each in parameters], COMPRESS_RATIO).num_bytes / size
 
 
 class Compressing:
@@ -80,10 +80,8 @@ class Compressing:
             return None
         self._num_sums += 1
         self._codecs = {key: each for key, each in self._codecs.items() if each[0] + MAX_AGE >= self._num_sums}
-        key, shapes = (
-            (self._phase, *map(id, layout.parameters), *layout.stops),
-            [each.shape for each in layout.parameters],
-        )
+        key = (self._phase, *map(id, layout.parameters), *layout.stops)
+        shapes = [each.shape for each in layout.parameters]
         codec = self._codecs[key][1] if key in self._codecs else LowRank(shapes, self._exchanges.ratio)
         self._codecs[key] = self._num_sums, codec
         return codec
@@ -91,7 +89,7 @@ class Compressing:
     def add_up(
         self,
         codec: LowRank,
-        whole: Sum,
+        uncompressed: Sum,
         layout: Layout,
         gradients: Gradients,
         compute: Callable[[Sequence[int]], object],
@@ -100,7 +98,7 @@ class Compressing:
 
         Args:
             codec: The result of `codec_for`.
-            whole: Describes the all-reduce that would run without compression.
+            uncompressed: Describes the all-reduce that would run without compression.
             layout: The parameters and their order.
             gradients: This peer's local gradients.
             compute: Fills `gradients` with those of the given peers' shards.
@@ -108,7 +106,9 @@ class Compressing:
         Returns:
             False if the result is unavailable because this peer is fast-forwarding.
         """
-        exchanges, device, loaded = self._exchanges, layout.device or torch.device("cpu"), set[int]()
+        exchanges = self._exchanges
+        device = layout.device or torch.device("cpu")
+        loaded = set[int]()  # the peers whose shards' gradients are in the codec
         first, second = codec.sizes
 
         def fill(write: Callable[[Tensor], object], size: int, machines: Sequence[int], vector: Tensor) -> None:
@@ -119,21 +119,22 @@ class Compressing:
                 codec.load([*map(gradients.get, layout.parameters)], self.scale)
                 loaded.clear()
                 loaded.update(machines)
-            write(flat := vector[:size] if device == vector.device else vector.new_empty(size, device=device))
+            flat = vector[:size] if device == vector.device else vector.new_empty(size, device=device)
+            write(flat)
             vector[:size] = flat
             if size < len(vector):
                 vector[size:] = vector.new_tensor([each in gradients for each in layout.parameters])
 
         def exchange(
-            word: object, write: Callable[[Tensor], object], size: int, num_flags: int
+            label: object, write: Callable[[Tensor], object], size: int, num_flags: int
         ) -> tuple[Tensor | None, bool]:
             """Run one all-reduce of factors. Return its result or None, and whether it includes this peer's input."""
-            total = whole._replace(
-                name=f"{whole.name} {word}{RATIO}{exchanges.ratio:g}",
-                fingerprint=self._fingerprint(whole) if num_flags else whole.fingerprint,
+            total = uncompressed._replace(
+                name=f"{uncompressed.name} {label}{RATIO}{exchanges.ratio:g}",
+                fingerprint=self._fingerprint(uncompressed) if num_flags else uncompressed.fingerprint,
                 size=size + num_flags,
                 fill=partial(fill, write, size),
-                num_exact=num_flags and codec.num_exact + num_flags,
+                num_exact=codec.num_exact + num_flags if num_flags else 0,
                 dtype=torch.float32,
                 are_factors=True,
             )
@@ -163,16 +164,18 @@ class Compressing:
             if not exchanges.is_exact:
                 return False
             exchanges.drift.see_whole_call()  # if other peers received the result, the weights are resynchronized silently
-            exchanges.gain.add_recomputed({owner: rows for owner, rows in whole.rows.items() if owner not in loaded})
-            compute([*whole.rows])
+            exchanges.gain.add_recomputed(
+                {owner: rows for owner, rows in uncompressed.rows.items() if owner not in loaded}
+            )
+            compute([*uncompressed.rows])
             targets = [*map(gradients.get, layout.parameters)]
         _add_to_grad(layout.parameters, targets)
         return True
 
-    def _fingerprint(self, whole: Sum) -> Fingerprint:
+    def _fingerprint(self, uncompressed: Sum) -> Fingerprint:
         """Return a fingerprint that reports a missed result, unless this peer has since loaded a state or a repair is already due."""
         needs_repair = self._lost_at > self._exchanges.status.loaded and self._exchanges.drift.source is None
-        return whole.fingerprint._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
+        return uncompressed.fingerprint._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
 
 
 def _add_to_grad(parameters: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:

@@ -59,10 +59,8 @@ class Layout:
     def write(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, numbers: range) -> None:
         """Copy the gradients of the parameters with these indices into the vector. Missing gradients become zeros."""
         targets, sources = [], []
-        parameters, start = (
-            self.parameters[numbers.start : numbers.stop],
-            numbers.start and self.stops[numbers.start - 1],
-        )
+        parameters = self.parameters[numbers.start : numbers.stop]
+        start = self.stops[numbers.start - 1] if numbers.start else 0
         for each, view in zip(parameters, views_like(vector[start:], parameters), strict=True):
             if (gradient := gradients.get(each)) is None:
                 view.zero_()

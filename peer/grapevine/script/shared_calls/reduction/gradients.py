@@ -109,7 +109,8 @@ class PendingGradients:
         self.own: Gradients = {}
         self.is_eager = False
         self.compressing = Compressing(exchanges)
-        self._exchanges, self._streaming = exchanges, Streaming(exchanges, group, network)
+        self._exchanges = exchanges
+        self._streaming = Streaming(exchanges, group, network)
         self._passes: list[Backward] = []
         self._seconds = 0.0  # the compute time of this peer's shards in the pending passes
         self._last_seconds = 0.0  # the compute time of the last pass
@@ -125,7 +126,7 @@ class PendingGradients:
         self._passes.append(backward)
         self._has_streamed = False
         if len(self._passes) == 1:
-            self.placeholders.observe(self._add_up_if_seen)
+            self.placeholders.observe(self._on_grad_access)
 
     def run(
         self, backward: Backward, compute: Callable[[], object], device: torch.device, *, may_stream: bool
@@ -141,25 +142,30 @@ class PendingGradients:
         Returns:
             The compute time on the device, in seconds.
         """
-        exchanges, passes = self._exchanges, [*self._passes, backward]
-        self._streaming.num_passes += bool(backward.parameters)
+        exchanges = self._exchanges
+        passes = [*self._passes, backward]
+        if backward.parameters:
+            self._streaming.num_passes += 1
         may_stream = may_stream and not exchanges.ratio and self._streaming.is_last_pass(device)
         if not exchanges.is_exact:
             if backward.parameters:
                 self.add(backward)
                 if may_stream and backward.kind.costs.trained_bytes > STREAMED_BYTES:
-                    self._skip_sum()
+                    self._skip_all_reduce()
             return 0.0
         with exchanges.inside():
-            self._repair_own()
+            self._restore_local_gradients()
             opened = None
             # Overlap only if this pass covers all pending parameters. Another thread could be writing the gradients of the others.
             layout = _layout_of(passes) if may_stream and backward.parameters else None
             if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
-                opened = self._streaming.open(layout, self._sum(passes, layout, self._seconds + self._last_seconds))
+                opened = self._streaming.open(
+                    layout, self._describe_all_reduce(passes, layout, self._seconds + self._last_seconds)
+                )
             else:
                 layout = None
-            stopwatch, launched_at = Stopwatch(device), time.monotonic()
+            stopwatch = Stopwatch(device)
+            launched_at = time.monotonic()
             try:
                 with (
                     opened.watching() if isinstance(opened, Buckets) else nullcontext(),
@@ -176,19 +182,20 @@ class PendingGradients:
             if backward.parameters:
                 self.add(backward)
                 self._has_streamed = layout is not None
-            has_sum = (
+            is_reduced = (
                 layout is not None
                 and opened is not None
                 and self._streaming.finish(opened, layout, self.own, lambda: stopwatch.seconds() - launching)
             )
             with exchanges.gain.sheet.on("shards"):
                 seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
-            self._seconds, self._last_seconds = self._seconds + seconds, seconds
-            if has_sum and layout is not None:
-                self._end(layout)
+            self._seconds += seconds
+            self._last_seconds = seconds
+            if is_reduced and layout is not None:
+                self._record_all_reduce(layout)
         return seconds
 
-    def _repair_own(self) -> None:
+    def _restore_local_gradients(self) -> None:
         """Recompute the local gradients if an exception invalidated them."""
         if self._lacks_own:
             self.own.clear()
@@ -205,14 +212,16 @@ class PendingGradients:
         """Give the parameters placeholder gradients, so that a script which reads them can fast-forward."""
         self.placeholders.assign(parameters, is_eager=self.is_eager)
 
-    def _add_up_if_seen(self) -> None:
+    def _on_grad_access(self) -> None:
         """All-reduce when the script accesses `.grad`. Accesses by Grapevine or the compiler do not count."""
         if not torch.compiler.is_compiling() and self._exchanges.is_outside():
             self.add_up()
 
     def after_backward(self) -> None:
         """All-reduce immediately if the script could read the gradients without being intercepted."""
-        if self._passes and (self.is_eager or (self._exchanges.is_exact and _are_held(self._passes[-1].parameters))):
+        if not self._passes:
+            return
+        if self.is_eager or (self._exchanges.is_exact and _are_held(self._passes[-1].parameters)):
             self.add_up()
 
     def limit(self) -> None:
@@ -224,7 +233,10 @@ class PendingGradients:
         """Drop the pending passes and their local gradients."""
         if self._passes:
             self.placeholders.observe(None)
-        self._passes, self.own, self._seconds, self._lacks_own = [], {}, 0.0, False
+        self._passes = []
+        self.own = {}
+        self._seconds = 0.0
+        self._lacks_own = False
 
     def add_up(self) -> None:
         """All-reduce the gradients of all passes so far, and add them to `.grad`."""
@@ -232,7 +244,7 @@ class PendingGradients:
             return
         exchanges = self._exchanges
         if not exchanges.is_exact:
-            self._skip_sum()
+            self._skip_all_reduce()
             return
         largest = max((one.kind.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
         with (
@@ -242,16 +254,17 @@ class PendingGradients:
             torch.no_grad(),
         ):
             try:
-                self._repair_own()
-                total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
+                self._restore_local_gradients()
+                layout = _layout_of(self._passes)
+                total = self._describe_all_reduce(self._passes, layout, self._seconds)
                 if (codec := self.compressing.codec_for(layout)) is not None:
-                    if not self.compressing.add_up(codec, total, layout, self.own, self._computing(self._passes)):
+                    if not self.compressing.add_up(codec, total, layout, self.own, self._make_compute(self._passes)):
                         self.add_zeros(layout.parameters)
-                    self._end(layout, num_bytes=4 * sum(codec.sizes))
+                    self._record_all_reduce(layout, num_bytes=4 * sum(codec.sizes))
                     return
                 opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
                 if opened is not None and self._streaming.finish(opened, layout, self.own):
-                    self._end(layout)
+                    self._record_all_reduce(layout)
                     return
                 if (vector := exchanges.add_up(total)) is None:
                     self.add_zeros(layout.parameters)
@@ -260,13 +273,14 @@ class PendingGradients:
                     if layout.device is not None and not layout.is_streamed:
                         vector = self._upload(vector, layout.device)
                     layout.add_to_grad(vector, flags, self.own)
-                self._end(layout)
+                self._record_all_reduce(layout)
             finally:
                 self.discard()
 
-    def _skip_sum(self) -> None:
+    def _skip_all_reduce(self) -> None:
         """Skip the all-reduce during a fast-forward, and assign placeholders. Later all-reduces keep their positions in the log."""
-        exchanges, passes = self._exchanges, self._passes
+        exchanges = self._exchanges
+        passes = self._passes
         self.discard()
         exchanges.next_sum()
         codec = self.compressing.codec_for(_layout_of(passes)) if exchanges.ratio else None
@@ -281,17 +295,21 @@ class PendingGradients:
             return vector
         if self._last_upload is not None:
             stopwatch, counted = self._last_upload
-            self._exchanges.gain.add("uploading", queued := max(stopwatch.seconds() - counted, 0.0))
+            queued = max(stopwatch.seconds() - counted, 0.0)
+            self._exchanges.gain.add("uploading", queued)
             self._exchanges.gain.sheet.queue("sharing upload", queued)
-        began, stopwatch = time.monotonic(), Stopwatch(device)
+        began = time.monotonic()
+        stopwatch = Stopwatch(device)
         vector = upload(vector, device)
         stopwatch.stop()
         self._last_upload = stopwatch, time.monotonic() - began
         return vector
 
-    def _computing(self, passes: Sequence[Backward]) -> Callable[[Sequence[int]], None]:
+    def _make_compute(self, passes: Sequence[Backward]) -> Callable[[Sequence[int]], None]:
         """Return a function that fills `own` with the gradients of the given peers' shards, reusing those already computed."""
-        gradients, done = self.own, {self._exchanges.slot} & {machine for one in passes for machine in one.rows}
+        gradients = self.own
+        participants = {machine for one in passes for machine in one.rows}
+        done = {self._exchanges.slot} & participants
 
         def compute(machines: Sequence[int]) -> None:
             if not done <= set(machines):
@@ -305,12 +323,13 @@ class PendingGradients:
 
         return compute
 
-    def _sum(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
+    def _describe_all_reduce(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
         """Describe the all-reduce of these passes."""
-        rows, gradients = Counter[int](), self.own
+        rows = Counter[int]()
+        gradients = self.own
         for one in passes:
             rows.update(one.rows)
-        compute = self._computing(passes)
+        compute = self._make_compute(passes)
 
         def fill(machines: Sequence[int], vector: Tensor) -> None:
             compute(machines)
@@ -323,12 +342,14 @@ class PendingGradients:
             layout.write_flags(gradients, vector)
 
         name = f"{GRADIENTS} {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
-        mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
-        division, kind, num_flags = dict(sorted(rows.items())), passes[0].kind.number, len(layout.parameters)
+        digest = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
+        division = dict(sorted(rows.items()))
+        kind = passes[0].kind.number
+        num_flags = len(layout.parameters)
         return Sum(
             name,
             kind,
-            self._exchanges.drift.widen(mark),
+            self._exchanges.drift.widen(digest),
             division,
             layout.size,
             fill,
@@ -338,9 +359,10 @@ class PendingGradients:
             layout.dtype,
         )
 
-    def _end(self, layout: Layout, num_bytes: int = 0) -> None:
+    def _record_all_reduce(self, layout: Layout, num_bytes: int = 0) -> None:
         """Record a completed all-reduce, and drop its passes. `num_bytes` is the size of the factors if it was compressed."""
-        passes, num_bytes = self._passes, num_bytes or layout.size * layout.dtype.itemsize
+        passes = self._passes
+        num_bytes = num_bytes or layout.size * layout.dtype.itemsize
         self._exchanges.drift.see_sum(layout.parameters)
         for one in passes:
             one.kind.costs.num_sums += 1 / len(passes)

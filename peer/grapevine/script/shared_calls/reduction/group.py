@@ -118,7 +118,8 @@ class Group(BaseGroup):
         self, folder: Path | None = None, rank: int = 0, size: int = 1, *, trusts_network: bool = False
     ) -> None:
         super().__init__(rank, size)
-        self._folder, self._trusts_network = folder, trusts_network
+        self._folder = folder
+        self._trusts_network = trusts_network
         self._device: torch.device | None = None
         self._has_failed = folder is None or size < 2 or not dist.is_available() or os.environ.get(SWITCH) == "off"
 
@@ -133,21 +134,22 @@ class Group(BaseGroup):
         """Connect the processes on first use, and verify the group with a small all-reduce. Raises GroupFailed."""
         if self._device is not None:
             return
-        self._device, proofs = device, list[Any]()
+        self._device = device
+        probe_results = list[Any]()
 
         def begin() -> None:
             with suppress(GroupFailed):
                 self._backend = self._guarded(partial(self._connect, device))
-                proof = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
-                self.wait(self.all_reduce(proof), START_SECONDS)
-                proofs.extend(proof.tolist())
+                probe = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
+                self.wait(self.all_reduce(probe), START_SECONDS)
+                probe_results.extend(probe.tolist())
 
         # NCCL connects in its first operation, and has no time limit there.
         thread = threading.Thread(target=begin, name="start the group", daemon=True)
         thread.start()
         thread.join(START_SECONDS)
-        if proofs != [self._size * (self._size + 1) / 2] * self._size:
-            self.fail("its test all-reduce gave a wrong result" if proofs else LATE)
+        if probe_results != [self._size * (self._size + 1) / 2] * self._size:
+            self.fail("its test all-reduce gave a wrong result" if probe_results else LATE)
             raise GroupFailed
 
     def _connect(self, device: torch.device) -> Any:

@@ -52,8 +52,13 @@ class NetworkGroup(BaseGroup):
 
     def __init__(self, plan: GroupPlan, slot: int, device: torch.device) -> None:
         super().__init__(sorted(plan.hosts).index(slot), len(plan.hosts))
-        self.plan, self.device, self.store = plan, device, MessageStore()
-        self.is_ready, self.error, self.num_sums, self.patience = False, "", 0, 0.0
+        self.plan = plan
+        self.device = device
+        self.store = MessageStore()
+        self.is_ready = False
+        self.error = ""
+        self.num_sums = 0
+        self.patience = 0.0
         self._closed = threading.Event()
         self._works: list[Any] = []
         self._buffer: Tensor | None = None
@@ -74,7 +79,9 @@ class NetworkGroup(BaseGroup):
         with suppress(RuntimeError):
             while self.device.type == "cpu" and not all(work.is_completed() for work in self._works):
                 time.sleep(0.05)
-        self._backend, self._works, self._buffer = None, [], None
+        self._backend = None
+        self._works = []
+        self._buffer = None
 
     def buffer(self, size: int) -> Tensor:
         """Return a reusable vector on the CPU. Each group has its own, because an abandoned all-reduce can still write to it."""
@@ -90,7 +97,8 @@ class NetworkGroup(BaseGroup):
         options = dist.AllreduceOptions()
         if tensor.is_cpu:  # the timeout ends an abandoned collective
             options.timeout = timedelta(seconds=START_SECONDS + 2 * self.patience)
-        self._works.append(work := self._guarded(lambda: self._backend.allreduce([tensor], options)))
+        work = self._guarded(lambda: self._backend.allreduce([tensor], options))
+        self._works.append(work)
         return work
 
     def wait(self, work: Any, seconds: float) -> None:
@@ -151,7 +159,8 @@ class TrustedNetwork:
     def offer(self, device: torch.device) -> GroupOffer:
         """Return the state of this process for the leader. Call it once for each all-reduce."""
         self.selected = None
-        if (group := self._group) is not None and not group.is_intact():
+        group = self._group
+        if group is not None and not group.is_intact():
             print_notice(
                 f"warning: torch.distributed failed ({group.error}); gradients use gRPC until the peers reconnect"
             )

@@ -39,7 +39,9 @@ class _Zeros:
     __slots__ = ("memory", "owner", "storage", "tensor", "version")
 
     def __init__(self, tensor: Tensor, owner: weakref.ref[Tensor] | None = None) -> None:
-        self.tensor, self.version, self.owner = tensor, version_of(tensor), owner
+        self.tensor = tensor
+        self.version = version_of(tensor)
+        self.owner = owner
         self.storage = tensor.untyped_storage()  # keeps `memory` valid
         self.memory = storage_id(self.storage)
 
@@ -93,7 +95,10 @@ class Placeholders:
 
     def clear(self) -> None:
         """Forget all placeholders. Those that are allocated become ordinary gradients."""
-        self.is_used, self._deferred, self._zeros, self._versions = False, set(), {}, {}
+        self.is_used = False
+        self._deferred = set()
+        self._zeros = {}
+        self._versions = {}
         self._update_property()
 
     def deferred(self, parameters: Sequence[Tensor]) -> list[Tensor]:
@@ -110,7 +115,10 @@ class Placeholders:
         """Return (the parameters with an allocated placeholder, those with another gradient)."""
         skipped, others = list[Tensor](), list[Tensor]()
         for each in self.allocated(parameters):
-            (skipped if self.is_zero(_get_grad(each)) else others).append(each)
+            if self.is_zero(_get_grad(each)):
+                skipped.append(each)
+            else:
+                others.append(each)
         return skipped, others
 
     def is_zero(self, gradient: Tensor) -> bool:
@@ -123,7 +131,8 @@ class Placeholders:
         gradients = [(each, _get_grad(each)) for each in self.allocated(parameters)]
         for each, _ in gradients:
             _set_grad(each, None)
-        was_hidden, self._is_hidden = self._is_hidden, True
+        was_hidden = self._is_hidden
+        self._is_hidden = True
         self._update_property()
         try:
             yield
@@ -135,7 +144,8 @@ class Placeholders:
 
     def remember(self, parameter: Tensor) -> None:
         """Record that the gradient of a parameter is zero."""
-        self._forget(key := id(parameter))
+        key = id(parameter)
+        self._forget(key)
         gradient = _get_grad(parameter)
         if type(gradient) is Tensor and has_storage(gradient) and not gradient.is_inference():
             self._zeros[key] = _Zeros(gradient, weakref.ref(parameter, lambda _: self._forget(key)))
@@ -147,12 +157,14 @@ class Placeholders:
 
     def _allocate(self, parameter: Tensor) -> None:
         """Materialize a deferred gradient. Reuse the previous zeros unless the script changed them or still holds them."""
-        if (key := id(parameter)) not in self._deferred:
+        key = id(parameter)
+        if key not in self._deferred:
             return
         self._deferred.remove(key)
         if _get_grad(parameter) is not None:
             return
-        if (zeros := self._zeros.get(key)) is not None and zeros.usage() == self._unused:
+        zeros = self._zeros.get(key)
+        if zeros is not None and zeros.usage() == self._unused:
             with suppress(RuntimeError):  # the parameter may have another device, type or shape now
                 _set_grad(parameter, zeros.tensor)
                 return

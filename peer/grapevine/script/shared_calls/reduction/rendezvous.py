@@ -74,6 +74,7 @@ def local_address(hosts: Iterable[str]) -> str:
             family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), 1, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
                 probe.connect(target)
-                if not ipaddress.ip_address(address := str(probe.getsockname()[0])).is_loopback:
+                address = str(probe.getsockname()[0])
+                if not ipaddress.ip_address(address).is_loopback:
                     return address
     return "127.0.0.1"

@@ -75,7 +75,8 @@ def _unscale(
     zeros: Placeholders, original: Method, scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any
 ) -> Any:
     """Unscale the gradients that are not placeholders, and return for each device whether one overflowed."""
-    parameters, found = parameters_of(optimizer), {}
+    parameters = parameters_of(optimizer)
+    found = {}
     skipped, others = zeros.split(parameters)
     if others:
         with zeros.hidden(skipped):
@@ -103,12 +104,12 @@ def _run_backward(zeros: Placeholders, original: Method, *args: Any, **options: 
 
     A skipped forward pass has no graph edges to its parameters, so `backward` and `autograd.grad` would not reach them otherwise.
     """
-    if len(args) > 4 and (wanted := [each for each in args[4] if isinstance(each, nn.Parameter)]):
-        args = (
-            (*args[0], *wanted),
-            (*args[1], *(0 * (each if args[3] else each.detach()) for each in wanted)),
-            *args[2:],
-        )
+    inputs = args[4] if len(args) > 4 else ()
+    parameters = [each for each in inputs if isinstance(each, nn.Parameter)]
+    if parameters:
+        roots, root_gradients, _, create_graph = args[:4]
+        zero_gradients = [0 * (each if create_graph else each.detach()) for each in parameters]
+        args = ((*roots, *parameters), (*root_gradients, *zero_gradients), *args[2:])
     return original(*args, **options)
 
 

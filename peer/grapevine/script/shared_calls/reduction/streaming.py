@@ -39,7 +39,9 @@ class Streaming:
 
     def __init__(self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None) -> None:
         self.num_passes = 0
-        self._exchanges, self._group, self._network = exchanges, group, network
+        self._exchanges = exchanges
+        self._group = group
+        self._network = network
         self._last_passes = deque([0, 0], maxlen=2)  # the number of backward passes in each of the last two steps
         self._may_overlap = True
         self._names: deque[str] = deque(maxlen=NUM_NAMES)
@@ -63,7 +65,9 @@ class Streaming:
             Its buckets, only the stream if this peer does not contribute, or None if no stream could be opened.
         """
         assert layout.device is not None
-        group_size, flat, has_room = self._group.size_for(layout.device), None, True
+        group_size = self._group.size_for(layout.device)
+        flat = None
+        has_memory = True
         offer = None if self._network is None else self._network.offer(layout.device)
         has_group = bool(group_size) or (offer is not None and offer.state == "ready")
         if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
@@ -72,29 +76,30 @@ class Streaming:
                     layout.size, dtype=torch.float32 if has_group else layout.dtype, device=layout.device
                 )
             except torch.OutOfMemoryError:
-                self._may_overlap = has_room = False
+                self._may_overlap = has_memory = False
         opened = self._exchanges.open_stream(
-            total, group_size, takes_part=has_room, offer=offer, on_group=partial(self._follow, layout.device)
+            total, group_size, takes_part=has_memory, offer=offer, on_group=partial(self._follow, layout.device)
         )
         if opened is None:
             return None
         # The backward pass does not wait for the leader's answer, unless a group of processes depends on it.
-        is_sender = self._exchanges.slot in total.rows and has_room and not has_group
+        is_sender = self._exchanges.slot in total.rows and has_memory and not has_group
         role: Role | None = "vector" if is_sender else opened.role()
         if not role:
             return opened
         # The name depends on the shard sizes. New sizes can trigger slow compilation or cuDNN autotuning in one of the processes.
         patience = (GROUP_SECONDS if total.name in self._names else START_SECONDS) + GROUP_FACTOR * total.seconds
-        self._names += [] if total.name in self._names else [total.name]
-        if self._network is not None and (selected := self._network.selected) is not None:
+        if total.name not in self._names:
+            self._names.append(total.name)
+        selected = None if self._network is None else self._network.selected
+        if selected is not None:
             if layout.device.type == "cpu":
-                flat, patience = selected.buffer(layout.size), GROUP_SECONDS + GROUP_FACTOR * total.seconds
+                flat = selected.buffer(layout.size)
+                patience = GROUP_SECONDS + GROUP_FACTOR * total.seconds
             selected.patience = patience + min(4 * layout.size, MAX_BYTES) / MIN_RATE
             return Buckets(layout, role, self._exchanges.link, opened, flat, None, selected, selected.patience)
-        staging, group = (
-            self._staging_for(layout.device, role, opened.vector),
-            None if role == "vector" else self._group,
-        )
+        staging = self._staging_for(layout.device, role, opened.vector)
+        group = None if role == "vector" else self._group
         return Buckets(layout, role, self._exchanges.link, opened, flat, staging, group, patience)
 
     def _follow(self, device: torch.device, plan: GroupPlan) -> None:
@@ -131,12 +136,14 @@ class Streaming:
         with torch.no_grad():
             stream = opened if isinstance(opened, Stream) else opened.stream
             if isinstance(opened, Stream) or not stream.role():
-                if has_sum := stream.role() is not None and math.isfinite(stream.vector.sum()):
+                is_reduced = stream.role() is not None and math.isfinite(stream.vector.sum())
+                if is_reduced:
                     layout.add_to_grad(stream.vector, layout.flags(stream.vector).tolist(), gradients)
-                return has_sum
+                return is_reduced
             with opened.aborting(), self._exchanges.gain.sheet.on("link gradients"):
-                has_sum = opened.finish(gradients)
+                is_reduced = opened.finish(gradients)
                 self._exchanges.gain.sheet.divert("shards", queued())
         self._exchanges.met_at = time.monotonic()
-        self._may_overlap &= not opened.is_spoiled
-        return has_sum
+        if opened.is_spoiled:
+            self._may_overlap = False
+        return is_reduced
