@@ -1,7 +1,8 @@
-"""Shares a training that the script starts in a child process, as launchers do.
+"""Distributes training that the script starts in a child process, as launchers do.
 
-A child that runs Python while the script waits for it gets the connections to the daemon. If it calls no model, the script gets them back.
-For any other child that may train, a line says that its work is not shared."""
+A Python child that the script waits for borrows the connections to the daemon. If it runs no forward pass, the script gets them back. For
+any other child that may train, Grapevine prints a warning that it is not distributed.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +41,16 @@ NOT_SHARED: Final = (
 
 
 class Children:
-    """arguments: the first two of script_process.py. variables: its environment variables. folder: one for all scripts of the daemon.
-    has_trained: whether a child has used the cluster."""
+    """Lends the script's daemon connections to its child processes.
+
+    Args:
+        arguments: The first two command-line arguments of script_process.py.
+        variables: Its environment variables.
+        folder: A folder shared by all scripts of the daemon.
+
+    Attributes:
+        has_trained: Whether a child used the cluster.
+    """
 
     def __init__(self, cluster: Cluster, arguments: Sequence[str], variables: Mapping[str, str], folder: Path) -> None:
         self.has_trained = False
@@ -86,7 +95,7 @@ class Children:
         return new
 
     def _command(self, words: Sequence[str], options: Mapping[str, Any]) -> list[str] | None:
-        """Return the command with which a child takes part in the cluster. None: it can't."""
+        """Return the command that runs a child as a peer, or None if that is not possible."""
         variables = os.environ if options.get("env") is None else options["env"]
         if (
             os.name == "nt"
@@ -164,7 +173,7 @@ def _function_of(process: Any) -> str:
 
 
 def _is_this_python(path: str | None) -> bool:
-    """The interpreters of different environments are links to the same file."""
+    """Return whether a program is this environment's Python. Different environments can link to the same interpreter file."""
     return (
         path is not None
         and os.path.samefile(path, sys.executable)

@@ -1,7 +1,8 @@
 """Lets a script that uses torch.distributed run as a group of one process, in which DistributedDataParallel only calls its module.
 
-DDP's reducer would take the backward passes of trials and shards for those of the script. In a group of one it changes no gradient, so it
-stays idle, as inside `no_sync`. A DDP with a communication hook or a larger group keeps its reducer, and its calls are computed whole.
+DDP's reducer would mistake the backward passes of shardability checks and shards for the script's own. With a world size of 1 it changes no
+gradient, so it is disabled, as under `no_sync`. DDP with a communication hook or a larger group keeps its reducer, and its forward passes
+are replicated.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def group_of_one() -> Iterator[None]:
                 (nn.Module, "register_forward_pre_hook", _refusing),
             ):
                 stack.enter_context(patched(owner, name, make))
-            ddp.__call__ = call_module  # the call that machines share is that of the module inside
+            ddp.__call__ = call_module  # shard the forward pass of the wrapped module
             stack.callback(delattr, ddp, "__call__")
             if dist.is_initialized():  # `grapevine.join` comes after the model
                 for each in instances_of(ddp):
@@ -77,7 +78,7 @@ def _refuse(code: object) -> None:
 
 
 def _refusing(register: Method) -> Method:
-    """`fully_shard` changes a model in place, perhaps after its first call."""
+    """Wrap a function to reject unsupported parallelism. `fully_shard` changes a model in place, possibly after its first use."""
 
     @wraps(register)
     def new(module: nn.Module, hook: Method, **options: Any) -> Any:
@@ -93,7 +94,8 @@ def _full_name(code: object) -> str:
 
 
 def _in_memory(create: Method) -> Method:
-    """torch's store would listen on all addresses, and on the same port in all processes if the script sets one."""
+    """Give a group of one an in-memory store. Torch's would listen on all addresses, and on the same port in every process if the script
+    sets one."""
 
     def new(hostname: str, port: int, rank: int, world_size: int, *args: Any, **options: Any) -> Any:
         if world_size == 1 and hasattr(dist, "HashStore"):  # Windows lacks it
@@ -123,12 +125,12 @@ def _examine(ddp: Any) -> None:
     _working.update(ids)
     weakref.finalize(ddp, _working.difference_update, ids)
     for parameter in ddp.parameters():
-        if parameter.requires_grad:  # no call with hooks is divided, but those of the reducer are invisible
+        if parameter.requires_grad:  # hooks prevent sharding, but those of the reducer are invisible
             parameter.register_post_accumulate_grad_hook(lambda _: None)
 
 
 def _only_if_working(prepare: Method) -> Method:
-    """With manual optimization, Lightning starts the reducer itself."""
+    """Skip a method while the reducer is disabled. With manual optimization, Lightning starts the reducer itself."""
 
     def new(reducer: object, *args: Any) -> None:
         if id(reducer) in _working:
@@ -145,7 +147,8 @@ def _forwarding(reducing: Method) -> Method:
             device = torch.device(self.device_type, self.device_ids[0])
             (inputs,), (kwargs,) = torch_internals.move_arguments(inputs, kwargs, device, False)
         module = self.module
-        # Lightning passes its whole `training_step` off as `forward`, with logs and perhaps steps. Only the calls in it may be tried.
+        # Lightning runs its entire `training_step` as `forward`, including logging and possibly optimizer steps. Only the forward passes
+        # inside it may be checked for shardability.
         if not torch.compiler.is_compiling() and _full_name(vars(module).get("forward")).startswith(LIGHTNING):
             return call_module(module, *inputs, **kwargs)
         return module(*inputs, **kwargs)

@@ -1,4 +1,4 @@
-"""Replaces methods of torch for some time. So the loops and scripts of users need no changes."""
+"""Temporarily patches torch, so that users' scripts and training loops need no changes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ Method = Callable[..., Any]
 
 @contextmanager
 def patched(owner: Any, name: str, make: Callable[[Method], Method]) -> Iterator[None]:
-    """Replace a method of a class, or a function of a module, inside a `with` block. make: a function that gets the old method and returns
-    the new one."""
+    """Replace a method of a class, or a function of a module, inside a `with` block.
+
+    Args:
+        make: Takes the original function and returns its replacement.
+    """
     old = getattr(owner, name)
     setattr(owner, name, make(old))
     try:
@@ -30,7 +33,9 @@ def patched(owner: Any, name: str, make: Callable[[Method], Method]) -> Iterator
 def before_clipping(prepare: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
     """Call `prepare` before each function of torch that clips gradients or computes their norm, inside a `with` block.
 
-    prepare: gets the tensors with which the script calls the function. These are parameters or gradients."""
+    Args:
+        prepare: Gets the tensors with which the script calls the function. These are parameters or gradients.
+    """
     is_busy = False  # torch's functions call each other
 
     def replace(function: Method) -> Method:

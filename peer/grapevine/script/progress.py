@@ -35,7 +35,7 @@ def _of_trainer(trainer: Any) -> float:
 
 
 def _of_lightning(trainer: Any) -> float:
-    """`global_step` counts the steps of all optimizers together, so it only fits `max_steps`."""
+    """Return a Lightning trainer's progress. `global_step` counts all optimizers together, so it is comparable only to `max_steps`."""
     if not trainer.training:
         return math.nan
     epochs = trainer.current_epoch + trainer.fit_loop.batch_idx / trainer.num_training_batches
@@ -44,13 +44,13 @@ def _of_lightning(trainer: Any) -> float:
 
 
 def _of_ignite(engine: Any) -> float:
-    """An engine that has not begun, or an evaluator that has ended, does not run the training."""
+    """Return an Ignite engine's progress, ignoring engines that have not started and evaluators that have finished."""
     state = engine.state
     done, total = state.iteration, getattr(state, "max_iters", None) or state.max_epochs * state.epoch_length
     return float(done / total) if 0 < done < total else math.nan
 
 
-#: The module and the name of each class that runs a training, its name for people, and a function that returns which fraction is done.
+#: For each trainer class: its module, its name, its display name, and a function that returns the completed fraction.
 FRAMEWORKS: Final[tuple[tuple[str, str, str, Callable[[Any], float]], ...]] = (
     ("transformers.trainer", "Trainer", "Trainer", _of_trainer),
     ("lightning.pytorch", "Trainer", "Lightning", _of_lightning),
@@ -60,7 +60,7 @@ FRAMEWORKS: Final[tuple[tuple[str, str, str, Callable[[Any], float]], ...]] = (
 
 
 class ProgressReporter:
-    """A hook that follows the steps of optimizers. send: gets each report."""
+    """An optimizer step hook that passes progress reports to `send`."""
 
     def __init__(self, send: Callable[[Advanced], object]) -> None:
         self._send = send
@@ -132,7 +132,7 @@ def _checked(name: str, read: Callable[..., float], *runner: object) -> tuple[st
 
 
 def _of_bars() -> float:
-    """The bars that are open during a step enclose the training. Each one divides an iteration of the one that was opened before it."""
+    """Estimate progress from the tqdm bars that are open during a step. Each subdivides an iteration of the bar opened before it."""
     bars = [bar for bar in list(sys.modules["tqdm"].tqdm._instances) if not bar.disable and bar.n < (bar.total or 0)]
     fraction = 0.0 if bars else math.nan
     for bar in sorted(bars, key=lambda bar: -bar.start_t):

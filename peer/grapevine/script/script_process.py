@@ -2,7 +2,7 @@
 
     python -P -m grapevine.script.script_process NUMBER REQUEST path|module SCRIPT ARGS...
 
-For the script, everything is the same as with `python SCRIPT`, except that it shares its work with other machines.
+The script behaves as under `python SCRIPT`, except that its training is distributed across the peers.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ try:
     import_began = time.monotonic() - time.process_time()
     with quick_imports():
         import grapevine.system.torch_internals  # noqa: F401
-    import_seconds = time.monotonic() - import_began  # a script needs them alone too
+    import_seconds = time.monotonic() - import_began  # the script would pay for these imports without Grapevine too
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
@@ -61,7 +61,7 @@ from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
 
-#: If ctrl-C arrives again within so many seconds, it is the same one.
+#: If ctrl-C arrives again within this many seconds, it is the same one.
 SAME_SIGNAL_SECONDS: Final = 1.0
 #: How often this process checks that its parent runs, and reports its steps, in seconds.
 WATCH_SECONDS: Final = 0.25
@@ -76,8 +76,11 @@ HOLD_SECONDS: Final = 20.0
 
 
 def run(words: Sequence[str], *, is_module: bool) -> None:
-    """Run a script as `__main__`. words: its path, or the name of its module or command, and its arguments. Raises the exceptions of the
-    script."""
+    """Run a script as `__main__`, and propagate its exceptions.
+
+    Args:
+        words: The script's path, module name or command name, followed by its arguments.
+    """
     name = words[0] if is_module or os.path.isfile(words[0]) else shutil.which(words[0]) or words[0]
     sys.argv = [name, *words[1:]]
     gc.freeze()  # the cluster searches the objects of the script, and torch has ten times as many
@@ -99,7 +102,7 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
 
 
 def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
-    """Print how many steps the machines have made, how fast they were, and where the model is."""
+    """Print the number of steps, the throughput, and where the model was saved."""
     if cluster.is_alone:
         return
     for sentence in cluster.summary() or [f"{script} ended without a step that Grapevine could distribute"]:
@@ -165,9 +168,12 @@ def _record_warnings(path: str) -> None:
 
 
 def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: Callable[[], object]) -> None:
-    """Call `report` regularly. End this process when the command was killed, as `kill -9` ends `python SCRIPT`.
+    """Call `report` periodically, and exit when the parent command is killed, as `python SCRIPT` would on `kill -9`.
 
-    daemon: a connection without messages. None: this process is the child of a script. folder: what it deletes at that end."""
+    Args:
+        daemon: A connection that only signals the daemon's exit. None if this process is a script's child.
+        folder: The folder to delete on that exit.
+    """
     with suppress(OSError):
         while os.getppid() == parent and not (daemon and daemon.poll(WATCH_SECONDS)):
             report()
@@ -178,7 +184,7 @@ def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: 
 
 
 def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[BaseException], None]) -> int:
-    """Print why an exception has ended the script, and return the exit code. hint: prints advice for an error."""
+    """Print the exception that ended the script, and return the exit code. `hint` prints advice for an error."""
     if cluster is not None:
         error = cluster.blame(error)
     if isinstance(error, ClusterError | UntestedTorch):

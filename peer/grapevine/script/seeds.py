@@ -1,4 +1,4 @@
-"""Gives a script that sets no seed the same random numbers on all machines."""
+"""Gives a script that sets no seed the same random numbers on all peers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _inherited_patches = ExitStack()
 
 
 def seed_generators(seed: int) -> None:
-    """Give the random generators the same first state on all machines, for scripts that set no seed."""
+    """Give the random generators the same first state on all peers, for scripts that set no seed."""
     torch.manual_seed(seed % 2**63)
     random.seed(seed)
     numpy.random.seed(seed % 2**32)
@@ -35,7 +35,7 @@ def seed_generators(seed: int) -> None:
 @contextmanager
 def seeded_numpy() -> Iterator[None]:
     """Inside a `with` block, give each new generator of numpy that has no seed one from the global generator, so that it is the same on all
-    machines."""
+    peers."""
 
     def replace(make: Method) -> Method:
         return lambda seed=None: make(numpy.random.randint(1 << 31) if seed is None else seed)
@@ -45,7 +45,7 @@ def seeded_numpy() -> Iterator[None]:
 
 
 def common_entropy(seed: int) -> AbstractContextManager[None]:
-    """Inside a `with` block, generators that would take a seed from the operating system get one that is the same on all machines.
+    """Inside a `with` block, generators that would take a seed from the operating system get one that is the same on all peers.
 
     No other generator advances. `secrets`, `uuid`, `os.urandom` and the `random.Random` of libraries stay unpredictable."""
     return _entropy_of_process([seed])
@@ -81,8 +81,13 @@ def _entropy_of_process(lineage: list[int]) -> Iterator[None]:
 
 @contextmanager
 def _inherited(for_child: Callable[[], _Patches]) -> Iterator[None]:
-    """Pass patches on to the processes of `multiprocessing` that are not forked from this one, inside a `with` block. From Python 3.14 on,
-    the workers of a DataLoader are such processes. for_child: called for each of them; its result is pickled."""
+    """Inside a `with` block, pass patches on to `multiprocessing` children that are not forked from this process.
+
+    From Python 3.14 on, these include DataLoader workers.
+
+    Args:
+        for_child: Called for each child. Its result is pickled.
+    """
 
     def replace(start: Method) -> Method:
         @wraps(start)
@@ -112,8 +117,11 @@ def _inherit(patches: _Patches) -> None:
 
 
 class _Entropy:
-    """Derives seeds from that of the run. Each calling function has its own sequence, so code that only one machine runs shifts no other
-    seeds. Each child process has its own too, or the workers of a DataLoader would repeat their numbers in each epoch."""
+    """Derives seeds from the run's seed.
+
+    Each calling function has its own sequence, so code that runs on only one peer does not shift other seeds. So does each child process;
+    otherwise DataLoader workers would repeat their random numbers in every epoch.
+    """
 
     def __init__(self, lineage: list[int]) -> None:
         self._lineage = [
@@ -145,7 +153,7 @@ def _caller() -> FrameType:
 
 
 def _is_library(frame: FrameType) -> bool:
-    """Libraries draw names that must be unique from `random.Random()`: `tempfile` those of files, and `datasets` the keys of its cache."""
+    """Return whether the caller is a library, which may need unique names from `random.Random()`, as `tempfile` and `datasets` do."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     is_installed = any(folder in frame.f_code.co_filename for folder in ("site-packages", "dist-packages"))
     is_cache = frame.f_globals.get("__name__") == "datasets.fingerprint"  # also in an editable installation

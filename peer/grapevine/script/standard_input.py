@@ -129,13 +129,17 @@ class Recorder:
 
 
 class Replayer:
-    """Reads the chunks of a `Recorder`. ended: a file that exists as soon as the first worker has ended."""
+    """Reads the chunks of a `Recorder`.
+
+    Args:
+        ended: A file that appears when the first worker exits.
+    """
 
     def __init__(self, folder: str, ended: str) -> None:
         self._folder, self._ended = folder, ended
         self._number = 0  # of the next chunk
         self._rest = b""
-        self._missed = -1  # the chunk for which this worker has waited in vain
+        self._missed = -1  # the chunk for which this worker timed out
 
     def read(self, size: int) -> bytes:
         """Wait until the first worker has read more, or has ended, or does not read. Raises OSError if the chunk is already deleted."""
@@ -169,7 +173,12 @@ class Replayer:
 
 @contextmanager
 def common_input(folder: str, files: str, *, is_first: bool) -> Iterator[None]:
-    """Replace `sys.stdin`, `input` and `open("/dev/stdin")` inside a `with` block. folder: for the chunks. files: as in `FILES`."""
+    """Replace `sys.stdin`, `input` and `open("/dev/stdin")` inside a `with` block.
+
+    Args:
+        folder: Where the chunks are stored.
+        files: The temporary folder in which a marker file appears when the first worker exits.
+    """
     with suppress(FileExistsError):
         _make_folder(folder)
     source = Recorder(folder) if is_first else Replayer(folder, os.path.join(files, INPUT_ENDED))

@@ -1,5 +1,7 @@
-"""Notices that a script has handled SIGINT, SIGTERM or SIGHUP. Many then save their model and exit with 0, which a scheduler or the next
-command would take for the end of the training."""
+"""Detects that a script handled SIGINT, SIGTERM or SIGHUP.
+
+Many scripts then save their model and exit with 0, which a scheduler or the next command would mistake for completed training.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ received: Final[set[signal.Signals]] = set()
 
 
 def noticed_signals(receipts: Receipts | None) -> AbstractContextManager[None]:
-    """Record the signals of all handlers that are set inside a `with` block. receipts: None in the child of a script."""
+    """Record the signals of all handlers that are set inside a `with` block. `receipts` is None in a script's child process."""
     pid, noticed = os.getpid(), {*STOPPING, *FOR_SCRIPT}
 
     def replace(set_handler: Method) -> Method:

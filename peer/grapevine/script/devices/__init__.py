@@ -1,1 +1,1 @@
-"""Copies between accelerators and the host, and the time that a device needs, for all engines."""
+"""Host-device transfers and device timing, for all engines."""

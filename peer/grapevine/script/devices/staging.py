@@ -21,8 +21,10 @@ class _Finished:
 
 
 class Staging:
-    """Pinned memory for a large vector, and one stream for each direction of its copies. It is used for many sums, because pinning is slow.
-    On a device without streams, the copies block."""
+    """Pinned memory for a large vector, with one stream for each copy direction.
+
+    It is reused across all-reduces, because pinning is slow. On a device without streams, the copies block.
+    """
 
     def __init__(self, device: torch.device, num_bytes: int) -> None:
         self.device = device
@@ -39,7 +41,7 @@ class Staging:
         return fits
 
     def download(self, source: Tensor, part: slice, *, is_computed: bool) -> Any:
-        """Begin to copy a range into `memory`, and return an event for its end. is_computed: otherwise it waits for the current stream."""
+        """Start copying a range into `memory`, and return its event. Unless `is_computed`, the copy waits for the current stream."""
         if self._backend is None:
             self.memory[part].copy_(source[part])
             return _Finished()

@@ -1,4 +1,4 @@
-"""Measures work on a device, which runs later than the code that has launched it."""
+"""Times asynchronous work on a device."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from grapevine.training.devices import accelerators_of, has_streams, synchronize
 
 
 class Stopwatch:
-    """Measures the time that a device needs for the work which it gets from now on until `stop`."""
+    """Measures the device time of the work that is launched between construction and `stop`."""
 
     def __init__(self, device: torch.device) -> None:
         self._device, self._events = device, list[Any]()
@@ -47,14 +47,14 @@ class Stopwatch:
 
 
 class CopyTime:
-    """Measures the time of the copies before and after an all-reduce, which a machine alone would not need."""
+    """Times the copies before and after an all-reduce, which a single machine would not need."""
 
     def __init__(self) -> None:
         self._seconds = 0.0
 
     @contextmanager
     def measured(self, computed: Iterable[Tensor] = ()) -> Iterator[None]:
-        """Measure a `with` block. computed: first wait for the devices of these tensors, because their earlier work does not count."""
+        """Time a `with` block. First synchronize the devices of the `computed` tensors, so that their earlier work is excluded."""
         for device in accelerators_of(computed):
             synchronize(device)
         began = time.monotonic()

@@ -1,7 +1,8 @@
 """Copies many tensors between accelerators and the host, with one synchronisation for each device.
 
-Each wait for a device empties its queue, so the tensors are flattened there. `fetch` makes a single copy, for small tensors of any types.
-Whole models and gradients travel in buckets of one type through pinned memory, which torch's allocator reuses."""
+Each synchronization drains the device's queue, so tensors are flattened on the device. `fetch` makes a single copy, for small tensors of
+mixed dtypes. Models and gradients are copied in single-dtype buckets through pinned memory, which torch's allocator reuses.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from torch import Tensor
 from grapevine.system.torch_internals import copy_each
 from grapevine.training.devices import has_pinned_memory, is_accelerator
 
-#: A bucket of several tensors has at most so many bytes. This limits the further memory on the device.
+#: A bucket of several tensors has at most this many bytes. This limits the additional memory on the device.
 BUCKET_BYTES: Final = 1 << 25
 
 
@@ -72,7 +73,12 @@ def overwrite(tensor: Tensor, value: Tensor) -> None:
 
 
 class Pair(NamedTuple):
-    """on_host: a contiguous tensor; on a device only with `--compress`. of_script: a tensor with as many elements, on any device."""
+    """The two ends of a copy.
+
+    Attributes:
+        on_host: A contiguous tensor. It is on a device only with `--compress`.
+        of_script: The script's tensor, with the same number of elements, on any device.
+    """
 
     on_host: Tensor
     of_script: Tensor
@@ -83,7 +89,11 @@ class Pair(NamedTuple):
 
 
 class _Bucket(NamedTuple):
-    """Tensors with the same type and device. is_last: whether no further bucket has this device."""
+    """Tensors with the same dtype and device.
+
+    Attributes:
+        is_last: Whether this is the last bucket on its device.
+    """
 
     pairs: list[Pair]
     is_last: bool
@@ -140,7 +150,7 @@ def copy_from_host(pairs: Sequence[Pair]) -> None:
         sources = [part.view(pair.of_script.shape) for pair, part in bucket.parts(flat)]
         try:
             copy_each([pair.of_script.data for pair in bucket.pairs], sources)
-        except RuntimeError:  # as in `overwrite`
+        except RuntimeError:  # the tensor may be expanded, or come from inference mode
             for pair, source in zip(bucket.pairs, sources, strict=True):
                 overwrite(pair.of_script, source)
 

@@ -1,4 +1,4 @@
-"""Notices that a script puts its model on a device whose work can't be shared, such as a TPU."""
+"""Detects that a script moves its model to an unsupported device, such as a TPU."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def unsupported_device(tensors: Iterable[Tensor]) -> torch.device | None:
 def watching_devices(on_unsupported: Callable[[torch.device], object]) -> Iterator[None]:
     """Call a function when a module or an optimizer gets parameters on an unsupported device, inside a `with` block.
 
-    The first forward pass would be too late, because `--split loader` has divided batches by then."""
+    The first forward pass would be too late, because `--split loader` has sharded batches by then."""
 
     def checking(parameters_of: Callable[[Any], Iterable[Tensor]]) -> Callable[[Method], Method]:
         def replace(old: Method) -> Method:

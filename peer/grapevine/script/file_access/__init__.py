@@ -1,1 +1,1 @@
-"""Patches the file functions of a script, so that all machines read the same, and only right results reach the user's files."""
+"""Patches a script's file functions, so that all peers read the same inputs and only valid results reach the user's files."""

@@ -1,7 +1,8 @@
 """Finds the files of an interrupted run for the script that continues from its checkpoint.
 
-The script may give them other names now, such as `version_1/best.ckpt` for `version_0/best.ckpt`. So each binary file has a label that is
-the same in both runs: the number of the call after which the script has written it, and its rank among such files."""
+The resumed script may use different names, such as `version_1/best.ckpt` for `version_0/best.ckpt`. Each binary file therefore has a label
+that is the same in both runs: the index of the forward pass after which it was written, and its order among such files.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +12,21 @@ from pathlib import Path
 
 
 class EarlierFiles:
-    """All paths are absolute. calls: returns how often the script has called its models. outdated: files of the interrupted run of which
-    this machine has only an older version, as after a copy from another host."""
+    """Matches this run's files to those of the interrupted run. All paths are absolute.
+
+    Args:
+        calls: Returns the number of forward passes so far.
+
+    Attributes:
+        outdated: Files of the interrupted run of which this host has only an older version, as after a copy from another host.
+    """
 
     def __init__(self, calls: Callable[[], int]) -> None:
         self.outdated: set[Path] = set()
         self._calls = calls
         self._replaced: dict[Path, int] = {}  # the time of the previous version of a file
         self._labels: dict[Path, str] = {}  # the files of this run
-        self._recent: set[str] = set()  # the labels since the last call
+        self._recent: set[str] = set()  # the labels since the last forward pass
         self._recent_call = -1
         self._earlier: dict[str, Path] = {}  # those of the interrupted run, until its checkpoint is reached
 
@@ -41,8 +48,10 @@ class EarlierFiles:
                 self.see_write(target)
 
     def describe(self, unsaved: Collection[Path]) -> dict[str, tuple[str, int]]:
-        """Return the files with right weights by their labels, for a checkpoint. Each has a time that separates it from its previous
-        version. This is the middle between both, because each machine writes the file at another moment."""
+        """Return the files with valid weights by label, for a checkpoint.
+
+        Each has a timestamp midway between its previous and current versions, because the peers write a file at different times.
+        """
         self._labels = {path: text for path, text in self._labels.items() if path in unsaved or os.path.lexists(path)}
         self._replaced = {path: at for path, at in self._replaced.items() if at and path in self._labels}
         times = {path: min((at + (now := _time_of(path))) // 2, now) for path, at in self._replaced.items()}
@@ -57,7 +66,7 @@ class EarlierFiles:
         self.outdated = {path for label, path in self._earlier.items() if 0 < _time_of(path) < described[label][1]}
 
     def call_of(self, path: Path) -> int:
-        """Return the number of the call after which the script has written a file; -1 if it is unknown."""
+        """Return the index of the forward pass after which the script wrote a file, or -1 if unknown."""
         return _call_in(self._labels.get(path, "-1"))
 
     def is_needed(self, path: Path) -> bool:
@@ -73,8 +82,8 @@ class EarlierFiles:
     def namesake(self, path: Path) -> Path | None:
         """Return the file of this name in the folder that the interrupted run used instead, such as `train/best.pt` for `train2/best.pt`.
 
-        Two folders correspond if both got a file of the same name after the same call, and neither has another such partner. The name
-        alone proves nothing, because `epoch1/model.pt` is not `epoch3/model.pt`."""
+        Two folders correspond if both got a file of the same name after the same forward pass, and neither has another such partner. The
+        name alone proves nothing, because `epoch1/model.pt` is not `epoch3/model.pt`."""
         folders: dict[tuple[int, str], list[Path]] = {}
         for label, each in self._earlier.items():
             folders.setdefault((_call_in(label), each.name), []).append(each.parent)

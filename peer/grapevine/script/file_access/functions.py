@@ -71,7 +71,7 @@ def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterat
 
 @contextmanager
 def patchable_glob() -> Iterator[None]:
-    """Let `Path.glob` call the present functions of `os` inside a `with` block. Python 3.13 binds them at import."""
+    """Let `Path.glob` call the current functions of `os` inside a `with` block. Python 3.13 binds them at import."""
 
     def look_up(old: Method) -> Method:
         return staticmethod(lambda *args, **options: getattr(os, old.__name__)(*args, **options))

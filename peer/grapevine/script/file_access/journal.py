@@ -73,7 +73,7 @@ class FileJournal:
         self._apply(event, name, call, modified_at, step)
 
     def back_up(self, path: Path) -> None:
-        """Keep the present version of a file, or of a folder with its contents. Raises OSError."""
+        """Keep the current version of a file, or of a folder with its contents. Raises OSError."""
         if self.is_standby and self._backup_of(path).is_file():
             self.add("backed up", path)  # the writing host may have changed the original since
         for each in tree(path):
@@ -84,7 +84,7 @@ class FileJournal:
                 self.add("backed up", each)
 
     def has_version(self, path: Path, call: int) -> bool:
-        """Return whether the disk has the complete file that the script saved after this training call."""
+        """Return whether the disk has the complete file that the script saved after this training forward pass."""
         return path in self._versions and self._versions[path] == (call, modification_time(path))
 
     def _create(self) -> None:

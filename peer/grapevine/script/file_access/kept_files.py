@@ -1,6 +1,7 @@
-"""Keeps the checkpoints of an earlier process while a script skips steps. The script would replace all of them by its present model.
+"""Protects earlier checkpoints while a script skips steps. The script would overwrite all of them with its current model.
 
-Unlike in a fast-forward (script/file_access/stale_weights.py), that model is a valid one. So the script may write it into new files."""
+Unlike in the default engine's fast-forward (stale_weights.py), that model is valid, so the script may write it to new files.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +30,14 @@ from grapevine.system.own_process import print_notice
 
 
 class KeptFiles(OwnFiles):
-    """is_skipping: returns whether the script is at a step that the run has made earlier.
+    """Keeps the run's existing files unchanged during skipped steps.
 
-    began_at: when the run has begun. Older files belong to another run, so the script replaces them as usual."""
+    Args:
+        is_skipping: Returns whether the script is at a step that the run already completed.
+
+    Attributes:
+        began_at: When the run started. Older files belong to another run, so the script overwrites them as usual.
+    """
 
     def __init__(self, is_skipping: Callable[[], bool]) -> None:
         super().__init__(Path(), is_skipping, time.time())

@@ -1,6 +1,6 @@
-"""Gives all machines the same order of the files in a folder, because scripts number their samples and classes in this order.
+"""Gives all peers the same order of the files in a folder, because scripts number their samples and classes in this order.
 
-It is the order of the machine that lists the folder first. Sorting would give other numbers than `python` does. A private
+It is the order of the peer that lists the folder first. Sorting would give other numbers than `python` does. A private
 copy of a folder has the order of its original."""
 
 from __future__ import annotations
@@ -57,7 +57,11 @@ class PlacedEntry:
 
 
 def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager[None]:
-    """List folders in the common order inside a `with` block. agree: returns the first value that any machine has had for a key."""
+    """List folders in the same order on all peers inside a `with` block.
+
+    Args:
+        agree: Returns the first value that any peer proposed for a key.
+    """
     libraries = tuple(
         {os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")}
         | {os.path.join(folder, "") for folder in sys.path if str(folder).endswith("site-packages")}
@@ -76,7 +80,7 @@ def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager
 
 
 def sorted_order() -> AbstractContextManager[None]:
-    """List folders in the order of the names inside a `with` block, for machines that must not or can't compare their folders."""
+    """List folders in the order of the names inside a `with` block, for peers that must not or can't compare their folders."""
     return common_order(lambda _, ranks: array("I", range(len(ranks) // array("I").itemsize)).tobytes())
 
 
@@ -98,7 +102,7 @@ def original_order() -> AbstractContextManager[None]:
 
 @contextmanager
 def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> Iterator[None]:
-    """order: gets a folder, its entries and their names, and returns the entries."""
+    """Reorder folder listings with `order`, which takes a folder, its entries and their names, and returns the entries."""
 
     def ordered(path: Any, entries: list[Any], names: Sequence[Any]) -> list[Any]:
         return entries if len(entries) < 2 or isinstance(path, int) else order(path, entries, names)

@@ -41,7 +41,7 @@ from grapevine.script.patching import Method
 from grapevine.system.mirror import in_mirror, is_private, original
 
 TEMPORARY: Final = Path(tempfile.gettempdir())
-#: Files in these folders are no results of a training, unless the script runs in such a folder, or names a folder for temporary files.
+#: Files in these folders are not results of a training, unless the script runs in such a folder, or names a folder for temporary files.
 SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
 #: These environment variables name caches, which libraries prepare for use by several processes.
 CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
@@ -49,13 +49,18 @@ CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
 _delete, _move, _open = os.unlink, os.replace, open
 #: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
 CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
-#: A script that misses a file so often waits for it, as for a file with which the user stops it. So many missing files are counted.
+#: A script that looks for a missing file POLLS times is polling for it, as for a stop file. At most MAX_MISSED files are tracked.
 POLLS, MAX_MISSED = 3, 10_000
 
 
 class OwnFiles:
-    """Redirects the files that this process writes. folder: an empty folder for them. has_begun: returns whether the training has begun.
-    since: when the workers were started."""
+    """Redirects the files that this process writes.
+
+    Args:
+        folder: An empty folder that receives them.
+        has_begun: Returns whether training has started.
+        since: When the workers were started.
+    """
 
     def __init__(self, folder: Path, has_begun: Callable[[], bool], since: float) -> None:
         self._since = since
@@ -244,7 +249,7 @@ class OwnFiles:
         return self._own(target)
 
     def _find(self, path: Any) -> Path | None:
-        """Return the path of this process for a file that it has written. None: it has not."""
+        """Return this process's private path for a file, or None if it has not written the file."""
         return self._written.get(absolute_path(path)) if is_path(path) and self._written else None
 
     def _own(self, path: Any) -> Path:
@@ -387,7 +392,7 @@ def redirected(files: OwnFiles) -> Iterator[None]:
 
 @contextmanager
 def common_folders(since: float) -> Iterator[None]:
-    """Inside a `with` block, accept that another worker has already created a folder. since: when the workers were started."""
+    """Inside a `with` block, tolerate folders that another worker created after `since`, the workers' start time."""
 
     def make(old: Method) -> Method:
         @wraps(old)

@@ -5,7 +5,7 @@ hidden, and those that it has replaced come from their backups (journal.py). Not
 its changes of these files go to stand-ins, so a kill at any moment leaves the newest checkpoint in place. The same holds for a
 peer that falls behind without a restart: its script would prune the last checkpoint that has weights.
 
-These patches lie below those of stale_weights.py, and never see a write of wrong weights."""
+These patches lie below those of stale_weights.py, and never see a write of stale weights."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ MIN_SIZE_RATIO: Final = 0.75
 
 
 class ScriptProgress(NamedTuple):
-    """How far the script is.
+    """The script's progress.
 
     Attributes:
-        calls: The number of training calls so far.
-        is_exact: Whether the weights are right.
-        is_member: Whether the script still shares its calls with the cluster. If not, `calls` no longer advances.
+        calls: The number of training forward passes so far.
+        is_exact: Whether the weights are up to date.
+        is_member: Whether the script is still in the cluster. If not, `calls` no longer advances.
         steps: The number of optimizer steps so far.
     """
 
@@ -82,10 +82,10 @@ class FileRewind:
         self._inputs: set[Path] = set()  # what the script has read before its training, and the folders above
         self._prepared: set[Path] = set()  # what it has created before its training
         self._recreated: set[Path] = set()  # paths from the journal that were absent at the restart
-        self._written = OrderedDict[Path, None]()  # the paths last written with right weights, and the folders above
+        self._written = OrderedDict[Path, None]()  # the paths last written with valid weights, and the folders above
         self._stand_ins: dict[Path, Path] = {}
         self._open_files = WeakKeyDictionary[IO[Any], str]()  # with the paths of their stand-ins
-        self._deleted: dict[Path, int] = {}  # what the script believes to have deleted, with the modification times
+        self._deleted: dict[Path, int] = {}  # what the script believes it has deleted, with the modification times
         self._saving: dict[Path, int] = {}
         self._newer: dict[Path, int] = {}  # the binary files since the last of those deletions, with their calls
         self._has_warned = False
@@ -129,7 +129,7 @@ class FileRewind:
             self._reveal(place_of(path))
 
     def reuse(self, path: Path, call: int) -> bool:
-        """Reveal a file if this peer saved it after the same training call before its restart. Return whether it did."""
+        """Reveal a file if this peer saved it after the same training forward pass before its restart. Return whether it did."""
         with self.paused():
             if is_same := self._is_writer and self._journal.has_version(place_of(path), call):
                 self.reveal(path)
@@ -142,7 +142,7 @@ class FileRewind:
                 self._hide(place)
 
     def confirm_saves(self) -> None:
-        """Record the files as complete after which the script has trained on, and delete those that they replace."""
+        """Mark files as complete once the script has continued training after them, and delete those that they replace."""
         if self._newer and max(self._newer.values()) < self._progress().calls:
             with self.paused():
                 self._apply_deletions()
@@ -161,7 +161,12 @@ class FileRewind:
     # the patched functions
 
     def _wrap(self, handle: Method, names: tuple[str, ...], old: Method, at: int = 0) -> Method:
-        """Return a version of `old` that calls `handle`. names: of its first arguments. at: the index of its path."""
+        """Return a version of `old` that calls `handle`.
+
+        Args:
+            names: The names of its first arguments.
+            at: The index of its path argument.
+        """
 
         @wraps(old)
         def new(*args: Any, **options: Any) -> Any:
@@ -303,7 +308,7 @@ class FileRewind:
         return path if shown is key else str(shown or self._scratch / "hidden" / key.name)
 
     def _target(self, path: Any, *, is_save: bool) -> Any:
-        """Return the path at which the script writes a file. is_save: whether the file may be a checkpoint."""
+        """Return the path at which the script writes a file. Set `is_save` if the file may be a checkpoint."""
         if not self._is_result(path):
             return path
         place = place_of(path)
@@ -373,7 +378,7 @@ class FileRewind:
         self._view = {path: None for path, shown in [*self._view.items()] if shown is None and path in hidden}
 
     def _apply_deletions(self) -> None:
-        """Delete what the script believes to have deleted, if it has saved a checkpoint since."""
+        """Delete what the script believes it has deleted, if it has saved a checkpoint since."""
         newer, self._newer = self._newer, {}
         if _largest_binary(newer) < MIN_SIZE_RATIO * _largest_binary(self._deleted):
             return

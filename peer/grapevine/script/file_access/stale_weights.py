@@ -1,7 +1,7 @@
-"""Keeps the wrong weights of a fast-forward out of the user's files.
+"""Keeps the stale weights of a fast-forward out of the user's files.
 
 Checkpoints and other binary files that the script writes meanwhile go to a temporary folder. A file with that name stays as it was, or
-absent. If the script reads such a file later, it gets the temporary one, and its weights count as wrong again."""
+absent. If the script reads such a file later, it gets the temporary one, and its weights count as stale again."""
 
 from __future__ import annotations
 
@@ -42,16 +42,24 @@ from grapevine.script.patching import Method
 from grapevine.system.mirror import PREFIX, original
 from grapevine.system.own_process import print_notice
 
-#: The line at the end names so many files.
+#: The final message names at most this many files.
 MAX_NAMED: Final = 5
-#: Some file systems round the times of files to so many seconds.
+#: Some file systems round the times of files to this many seconds.
 CLOCK_SECONDS: Final = 2.0
 _delete = os.unlink
 
 
 class StaleWeightGuard(OwnFiles):
-    """is_wrong: returns whether the weights are wrong now. on_read: called when the script reads wrong weights. calls: returns how
-    often the script has called its models. rewind: set if a restart can rewind the script's files."""
+    """Withholds the files that a script saves while its weights are stale.
+
+    Args:
+        is_wrong: Returns whether the weights are currently stale.
+        on_read: Called when the script reads stale weights.
+        calls: Returns the number of forward passes so far.
+
+    Attributes:
+        rewind: Set if a restart can rewind the script's files.
+    """
 
     def __init__(self, is_wrong: Callable[[], bool], on_read: Callable[[], object], calls: Callable[[], int]) -> None:
         super().__init__(Path(), is_wrong, 0.0)
@@ -61,10 +69,10 @@ class StaleWeightGuard(OwnFiles):
         self._patches: ExitStack | None = None
         self._has_fallen_behind = False
         self._earlier = EarlierFiles(calls)
-        self._kept: set[Path] = set()  # what the script believes to have deleted or moved, but `expect` keeps
+        self._kept: set[Path] = set()  # what the script believes it has deleted or moved, but `expect` keeps
         self._began_at = time.time()  # of the training, also across checkpoints
         self._home = _home()
-        self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of wrong weights in memory
+        self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of stale weights in memory
         self._suspects: set[Path] = set()  # the files into which the script may have copied such a buffer
 
     @contextmanager
@@ -109,7 +117,7 @@ class StaleWeightGuard(OwnFiles):
             self._earlier.expect(described.get("files", {}))
 
     def resume(self, described: Mapping[str, Any]) -> None:
-        """Handle the end of a fast-forward to a checkpoint. The files that the interrupted run has written here have the right weights."""
+        """Handle the end of a fast-forward to a checkpoint. The files that the interrupted run has written here have the valid weights."""
         self._began_at = described["began at"]
         if not {*self._home} & {*described["home"]}:
             return
@@ -299,12 +307,12 @@ class StaleWeightGuard(OwnFiles):
 
 
 def _home() -> list[str]:
-    """Return two names for the place of the script's files. One stays on a network folder, and the other one if the folder is copied."""
+    """Return two identifiers of the script's folder. One is stable across the hosts of a network folder, and the other survives a copy."""
     return [f"folder {os.lstat(original(Path.cwd())).st_ino}", f"host {platform.node()}"]
 
 
 def _copy_whole(source: Path, target: Path) -> None:
-    """Copy a file without the functions that `StaleWeightGuard` replaces. Raises OSError, and leaves no part then."""
+    """Copy a file without the functions that `StaleWeightGuard` replaces. On OSError, no partial copy remains."""
     try:
         with io.FileIO(source) as old, io.BufferedWriter(io.FileIO(target, "w")) as new:
             shutil.copyfileobj(old, new)

@@ -1,1 +1,1 @@
-"""A script as the trainer of a gossip algorithm: it makes its own steps, reports its model, and continues with the mixed one."""
+"""The gossip engine in the script's process: the script takes local steps, reports its model, and continues with the mixed model."""

@@ -20,13 +20,15 @@ from grapevine.system.torch_internals import NormBase
 
 
 class BatchNormFreezer:
-    """Keeps each layer in evaluation mode once it has been in the common model for `warm_up` steps; 0 means never.
+    """Keeps each layer in evaluation mode once it has been in the global model for `warm_up` steps; 0 means never.
 
-    has_frozen: whether it has ever frozen a layer."""
+    Attributes:
+        has_frozen: Whether any layer was ever frozen.
+    """
 
     def __init__(self, warm_up: int) -> None:
         self.warm_up, self.has_frozen, self._steps = warm_up, False, 0
-        self._freeze_at = WeakKeyDictionary[nn.Module, int]()  # in steps of the present phase
+        self._freeze_at = WeakKeyDictionary[nn.Module, int]()  # in steps of the current phase
         self._frozen = WeakKeyDictionary[nn.Module, bool]()  # the mode that the script has asked for
 
     def __contains__(self, layer: nn.Module) -> bool:
@@ -54,7 +56,7 @@ class BatchNormFreezer:
         self._steps = 0
 
     def after_step(self, steps: int, *, is_enabled: bool = True) -> None:
-        """steps: the completed common steps of the phase. Their number can decrease after a network partition."""
+        """Freeze the layers whose warm-up is over after `steps` global steps. This count can decrease after a network partition."""
         if not self.warm_up:
             return
         self._steps = steps

@@ -1,4 +1,4 @@
-"""A script whose optimizer gets the mean gradient of all machines, from ring all-reduce (grapevine/daemon/gossip/gradient_link.py)."""
+"""A script whose optimizer gets the mean gradient of all peers, from ring all-reduce (grapevine/daemon/gossip/gradient_link.py)."""
 
 from __future__ import annotations
 
@@ -24,15 +24,23 @@ DRIFTED: Final = (
 
 
 class CommonSteps(Participant):
-    """parts: as in `Participant`. may_freeze: whether this site asks to freeze BatchNorm if its data differ from the others."""
+    """A participant that applies the all-reduced gradient, so that all peers take the same steps.
+
+    Args:
+        slots: The gradient memory that is shared with the daemon.
+        parts: Passed on to `Participant`.
+
+    Attributes:
+        may_freeze: Whether this site requests frozen BatchNorm statistics if its data are non-IID.
+    """
 
     slots: GradientSlots
 
     def __init__(self, slots: GradientSlots, *parts: Any) -> None:
         super().__init__(*parts)
         self.slots = slots
-        self._applied = 0, 0  # the last sum in the weights
-        self._is_outdated = False  # whether the present gradient belongs to other weights
+        self._applied = 0, 0  # the last all-reduce that was applied to the weights
+        self._is_outdated = False  # whether the current gradient belongs to other weights
         layers = self.model.batch_norms
         self.may_freeze = self._request.freezes_automatically and is_safe_to_freeze(layers)
         self._shift = FeatureShift(layers if self.may_freeze else ())
@@ -42,7 +50,7 @@ class CommonSteps(Participant):
         return False
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
-        """The daemon can answer with a new state instead of the sum."""
+        """Replace the gradient by the all-reduced one. The daemon may reply with a newer state instead."""
         slots, count, overflows = self.slots, self.count, not own.is_finite and self._gradients.has_scaler
         self._finish_request()
         slots.write(gradient, own.present)

@@ -1,6 +1,7 @@
 """Decides whether a site asks the ring to freeze BatchNorm (batch_norm.py).
 
-Freezing gains accuracy if the sites differ strongly. It loses accuracy with many layers or a rising learning rate (bench/batch_norm.py)."""
+Freezing improves accuracy on strongly non-IID data. It hurts with many layers or a rising learning rate (bench/batch_norm.py).
+"""
 
 from __future__ import annotations
 
@@ -15,9 +16,9 @@ WARM_UP: Final = 100
 #: With a lower momentum, the running statistics have not converged after the warm-up.
 MIN_MOMENTUM: Final = 0.05
 MAX_LAYERS: Final = 3
-#: A measurement averages at least so many steps and batches of this site, which removes the sampling noise.
+#: A measurement averages at least this many steps and batches of this site, which removes the sampling noise.
 MIN_STEPS, MIN_BATCHES = 50, 20
-#: In standard deviations. In the benchmark, freezing gains with a shift of 0.21, but not with 0.14.
+#: In standard deviations. In the benchmark, freezing helps at a shift of 0.21, but not at 0.14.
 MIN_SHIFT: Final = 0.17
 
 
@@ -44,7 +45,12 @@ class FeatureShift:
         self._peak_rate, self._peak_step = 0.0, 1
 
     def before_average(self, step: int, rate: float) -> None:
-        """Call this while the layers have the statistics from this site's forward pass. step: from 1. rate: the learning rate."""
+        """Record the statistics from this site's forward pass, before they are averaged.
+
+        Args:
+            step: The step number, starting at 1.
+            rate: The learning rate.
+        """
         if rate > self._peak_rate:
             self._peak_rate, self._peak_step = rate, step
         for each in self._windows:

@@ -15,7 +15,7 @@ from grapevine.system.torch_internals import transform_level
 
 
 class FirstInputs:
-    """Adds up the first dimension of each module's inputs, until `is_complete` is set at the first step."""
+    """Sums the first dimension of each module's inputs, until `is_complete` is set at the first step."""
 
     def __init__(self) -> None:
         self.is_complete = False

@@ -51,7 +51,10 @@ def checksum_of(tensors: Iterable[Tensor]) -> int:
 
 
 class FrozenWeights:
-    """is_whole_process: whether all modules of the process belong to the training, or only the passed and the trained ones."""
+    """Compares and synchronizes the weights outside the model vector.
+
+    With `is_whole_process`, this covers all modules of the process. Otherwise it covers only the passed and the trained ones.
+    """
 
     def __init__(self, daemon: DaemonConnection, *, has_own_data: bool) -> None:
         self.is_whole_process = True
@@ -69,7 +72,7 @@ class FrozenWeights:
         )
 
     def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[Weight, ...], int]:
-        """Return (the weights that may travel, the checksum of the private buffers). mixed: the tensors of the vector."""
+        """Return (the weights that may be sent, the checksum of the private buffers), excluding the vector's tensors `mixed`."""
         common, private = self._find(mixed)
         self._described, self._has_warned = [(name, weakref.ref(each)) for name, each in common], False
         weights = (
@@ -78,7 +81,7 @@ class FrozenWeights:
         return tuple(weights), checksum_of(private) & SHORT
 
     def checksum(self, mixed: Sequence[Tensor]) -> int:
-        """Return one checksum for all present weights and buffers outside the vector."""
+        """Return one checksum for all current weights and buffers outside the vector."""
         common, private = self._find(mixed)
         return checksum_of(each for _, each in common) ^ (checksum_of(private) & SHORT)
 
@@ -131,14 +134,14 @@ class FrozenWeights:
 
 
 def _can_replace(value: object, own: Tensor) -> bool:
-    """Infinite values are valid, because masks have them."""
+    """Return whether a received tensor can replace a weight. Infinite values are valid, because masks contain them."""
     if not (is_plain(own) and isinstance(value, Tensor) and (value.shape, value.dtype) == (own.shape, own.dtype)):
         return False
     return not value.isnan().any() or bool(own.isnan().any())
 
 
 def _saved_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Return what `state_dict` has of a module without its children. Counts of batches and class weights of a loss are no model."""
+    """Return a module's own `state_dict` tensors, except batch counters and the class weights of a loss."""
     if type(module).__module__ == nn.MSELoss.__module__:
         return {}
     ignored = {*non_persistent_buffers(module), "num_batches_tracked"}

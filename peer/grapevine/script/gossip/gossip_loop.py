@@ -1,4 +1,4 @@
-"""Makes a training loop the trainer of a gossip algorithm. It passes what the hooks see to the `Participant` of the present phase."""
+"""Makes a training loop the trainer of a gossip algorithm. It passes what the hooks see to the `Participant` of the current phase."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.script.step_gradients.site_hooks import SiteGradients
 from grapevine.system.own_process import print_notice, print_warning
 
-#: After the end of the others, a loop skips steps until it has twice as many as they had, plus so many. It may wait for a certain loss.
+#: After the other peers finish, a loop skips steps up to twice their count plus this margin. It may be waiting for a target loss.
 SPARE_STEPS: Final = 100
 ENDLESS: Final = "the other peers finished, but this training loop keeps running even with their averaged model"
 UNTRAINED: Final = (
@@ -56,9 +56,12 @@ UNNOTICED: Final = (
 
 
 class GossipLoop:
-    """The steps of a training loop with its daemon. If the connection is lost, the loop continues alone.
+    """Connects a training loop to its gossip daemon. If the connection is lost, the loop continues alone.
 
-    seed: the same on all machines. on_first_step: called before the first one."""
+    Args:
+        seed: The seed that all peers share.
+        on_first_step: Called before the first step.
+    """
 
     def __init__(
         self, daemon: DaemonConnection, request: ClusterRequest, seed: int, on_first_step: Callable[[], object]
@@ -93,7 +96,7 @@ class GossipLoop:
         self._earlier_steps, self._divides = 0, False
 
     def activate(self, optimizers: list[Optimizer] | None) -> None:
-        """Take part from now on. optimizers: those of `grapevine.join`; None: the whole process is the script."""
+        """Install the hooks. `optimizers` are those passed to `grapevine.join`, or None to cover the whole process."""
         self.gradients.is_whole_process = self._phases.frozen.is_whole_process = optimizers is None
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
@@ -129,7 +132,7 @@ class GossipLoop:
 
     @property
     def steps(self) -> int:
-        """How many the loop has made or skipped in all phases."""
+        """The number of steps that the loop has run or skipped, over all phases."""
         return self._earlier_steps + (0 if self._script is None else self._script.count.steps)
 
     @property
@@ -137,7 +140,7 @@ class GossipLoop:
         return self._script is not None
 
     def step(self, samples: int, loss: float | None) -> None:
-        """As `Cluster.step`. The samples of a step are counted here."""
+        """Record the loss of the last step. This engine counts the samples itself."""
         self._times.loss = None if loss is None else float(loss)
 
     def has_run_out(self, error: BaseException | None) -> bool:
@@ -175,7 +178,7 @@ class GossipLoop:
         ]
 
     def end_loop(self) -> None:
-        """Wait until the other loops have ended too, and continue with the mean of all models."""
+        """Wait until the other loops have ended too, and continue with the averaged model."""
         if (script := self._script) is None or os.getpid() != self._pid:
             return
         if script.is_stopped:
@@ -244,7 +247,7 @@ class GossipLoop:
         return self._sites.samples_of_step(is_following=self._script is not None and self._script.count.is_following)
 
     def _before_step(self, samples: float, *_: object) -> bool:
-        """As `Participant.before_step`."""
+        """Return whether the optimizer steps with its local gradient. If not, `add_up` is called next."""
         if self._daemon.is_open and (self._script is None or self._end_phase(self._script)):
             self._begin()
         if (script := self._script) is None or (optimizer := self.gradients.summing) is None:
@@ -283,7 +286,7 @@ class GossipLoop:
     # phases
 
     def _end_phase(self, script: Participant) -> bool:
-        """End the phase if the present step trains other parameters, or needs its own gradient. Return whether a new one must begin."""
+        """End the phase if the current step trains other parameters, or needs its own gradient. Return whether a new one must begin."""
         if script.count.is_following:
             return False
         model = script.model
@@ -342,7 +345,7 @@ class GossipLoop:
             self._phases.begin(model, message, may_freeze=may_freeze)
         return self._script
 
-    # parts
+    # shards
 
     def _divide(self) -> None:
         self._divides = True

@@ -25,9 +25,14 @@ ONLY_MODELS: Final = (
 
 
 def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
-    """Return whether gradients leave this machine. Raises ClusterError if an option needs gradients that must stay.
+    """Return whether this peer sends its gradients.
 
-    opaque: the name of an optimizer that must make its steps with local gradients, or None."""
+    Args:
+        opaque: The name of an optimizer that must step with local gradients, or None.
+
+    Raises:
+        ClusterError: An option needs gradients that must stay private.
+    """
     is_wanted = request.sums_gradients or mixes_gradients(request, optimizers)
     if opaque is None or not is_wanted:
         return is_wanted

@@ -14,9 +14,17 @@ from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 
 class GradientSlots:
-    """The vector has a slot for each parameter, one for the change of all buffers, and then a flag for each slot.
+    """Gradient memory that the script shares with its daemon.
 
-    path, shapes: as in `Model`. Raises OSError if there is no room for the file."""
+    It has a slot for each parameter, one for the change of all buffers, and then a flag for each slot.
+
+    Attributes:
+        path: The file that backs the memory.
+        shapes: The shapes of the slots.
+
+    Raises:
+        OSError: There is no room for the file.
+    """
 
     def __init__(self, model: ModelVector) -> None:
         self._model, self._common = model, model.vector[model.message.num_params :]
@@ -26,7 +34,7 @@ class GradientSlots:
         self._slots, self._flags = map_slots(self.path, self.shapes)
 
     def write(self, gradient: GradientVector, present: int) -> None:
-        """present: as in `Contribution`."""
+        """Copy a gradient into the slots. `present` is a bit mask of the parameters that have a gradient."""
         flags = [0.0] * len(self._numbers)
         for bit, slot, part in self._parts(gradient):
             self._slots[slot].copy_(part)
@@ -35,7 +43,7 @@ class GradientSlots:
         self._model.read_buffers(self._slots[-1]).sub_(self._common).nan_to_num_(0.0, 0.0, 0.0)
 
     def read(self, gradient: GradientVector) -> int:
-        """Load the mean gradient and the common buffers. Return `present`."""
+        """Load the mean gradient and the averaged buffers. Return the bit mask of the parameters that have a gradient."""
         self._common.add_(self._slots[-1])
         self._model.write_buffers()
         return self.read_gradient(gradient)
@@ -49,7 +57,7 @@ class GradientSlots:
         return present
 
     def marks(self, step: int) -> tuple[float, ...]:
-        """Return a few weights from all over the model, and the norms of tensors that take turns."""
+        """Return a fingerprint of the model: a few sampled weights, and the norms of a rotating selection of tensors."""
         tensors, count = [each.detach() for each in self._model.parameters if each.numel()], NUM_MARKS // 2
         chosen = [tensors[number * (len(tensors) - 1) // (count - 1)] for number in range(count)]
         values = [each[tuple(size * number // count for size in each.shape)] for number, each in enumerate(chosen)]

@@ -1,7 +1,8 @@
-"""Notices the first line after the training loop of an unchanged script, before that line can read or save the model.
+"""Detects the first line after an unmodified script's training loop, before that line can read or save the model.
 
-The training loop is the outermost call that can reach the step of the optimizer again, according to its bytecode. A trace function sees the
-lines of this one call. Tracing slows down all Python code, so it pauses in modules, loaders and optimizers."""
+The training loop is in the outermost frame whose bytecode can reach the optimizer step again. A trace function follows the lines of that
+frame. Tracing slows down all Python code, so it pauses in modules, loaders and optimizers.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +58,11 @@ def _package(frame: FrameType) -> str:
 
 
 class LoopEnd:
-    """on_end: called in the thread of the loop when it has ended. After an exception, this happens when a handler has dealt with it."""
+    """Detects the end of the training loop.
+
+    Args:
+        on_end: Called in the loop's thread when the loop ends. After an exception, it is called once a handler has dealt with it.
+    """
 
     def __init__(self, on_end: Callable[[], object]) -> None:
         self._on_end = on_end
@@ -100,8 +105,11 @@ class LoopEnd:
             sys.settrace(self._ignore)
 
     def _find_loop(self) -> None:
-        """A library may call the user's training in a loop that runs only once, as Python Fire does. So a loop around a function of
-        another package with a loop counts only after it has called this function a second time, unless it is in the script itself."""
+        """Find the frame of the training loop.
+
+        A library may call the training function in a loop that runs only once, as Python Fire does. So a loop around another package's
+        looping function counts only once it calls that function a second time, unless it is in the script itself.
+        """
         frame: FrameType | None = sys._getframe()
         entry = inner = None  # with a loop around the step: the outermost call of another package, and the last call
         while frame is not None and frame is not self._outside:

@@ -20,24 +20,27 @@ from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import named_weights
 from grapevine.system.torch_internals import BatchNorm, NormBase
 
-#: A buffer with a value of this size stays on its machine.
+#: A buffer with a value of this magnitude is not averaged.
 LARGEST: Final = 1e30
 
 
 def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
-    """Return the parameters that travel. Frozen ones do too, because the script may train them later, unless they are the larger part.
+    """Return the parameters to average.
 
-    A GAN freezes all parameters of one optimizer during the step of the other one."""
+    Frozen ones are included, because the script may train them later, unless they make up most of the model. A GAN freezes all parameters
+    of one optimizer during the other's step.
+    """
     everything = [each for each in parameters_of(optimizer) if each.is_floating_point() or each.is_complex()]
     trained = [each for each in everything if each.requires_grad]
     return trained if 0 < 2 * sum(map(Tensor.numel, trained)) < sum(map(Tensor.numel, everything)) else everything
 
 
 def mixed_buffers(parameters: Sequence[Tensor], *, has_own_data: bool) -> list[Buffer]:
-    """Return the buffers that travel. The statistics of BatchNorm always do.
+    """Return the buffers to average. BatchNorm statistics are always included.
 
-    Other buffers can be constants, such as masks and scales, so they stay if they are larger than the parameters. They also stay with
-    private data, because they can hold samples, results or counts of classes."""
+    Other buffers may be constants, such as masks and scales, so they are excluded if they are larger than the parameters. They are also
+    excluded with private data, because they can hold samples, outputs or class counts.
+    """
     found = [(each, each.tensor) for each in ModelBuffers().of(parameters, parameters)]
     sizes = {each: tensor.numel() for each, tensor in found if tensor is not None and _can_be_mixed(tensor)}
     statistics = [each for each in sizes if isinstance(each.module(), NormBase)]
@@ -46,9 +49,18 @@ def mixed_buffers(parameters: Sequence[Tensor], *, has_own_data: bool) -> list[B
 
 
 class ModelVector:
-    """message: describes the vector to the daemon. Raises OSError if there is no room for its file.
+    """A flat copy of the model in shared memory.
 
-    earlier: the parameters of the last phase. Those in the same models stay in the vector, so that a checkpoint has all trained ones."""
+    Args:
+        earlier: The parameters of the previous phase. Those in the same models stay in the vector, so that a checkpoint has all trained
+            parameters.
+
+    Attributes:
+        message: Describes the vector to the daemon.
+
+    Raises:
+        OSError: There is no room for the vector's file.
+    """
 
     def __init__(self, optimizers: Sequence[Optimizer], earlier: Sequence[Tensor] = (), *, has_own_data: bool) -> None:
         found = {id(each): each for optimizer in optimizers for each in mixed_parameters(optimizer)}
@@ -133,7 +145,7 @@ class ModelVector:
 
 
 def _can_be_mixed(buffer: Tensor) -> bool:
-    """A mask can have infinite values, or the lowest one of its type."""
+    """Return whether a buffer can be averaged. A mask may contain infinite values, or the minimum of its dtype."""
     return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST).all())
 
 

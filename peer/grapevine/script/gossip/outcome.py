@@ -1,4 +1,4 @@
-"""Says which model a gossip script has at its end, and whether that is an error."""
+"""Reports which model a gossip script ends with, and whether that is an error."""
 
 from __future__ import annotations
 
@@ -37,7 +37,12 @@ ALONE: Final = (
 
 @dataclass(slots=True)
 class Outcome:
-    """has_replaced: whether the script has loaded other weights after its loop. was_alone: whether it has made steps without its daemon."""
+    """Tracks how the script's training ended.
+
+    Attributes:
+        has_replaced: Whether the script loaded other weights after its loop.
+        was_alone: Whether it ran steps without its daemon.
+    """
 
     request: ClusterRequest
     has_replaced: bool = False
@@ -74,7 +79,7 @@ class Outcome:
             set_exit_code(ExitCode.INCOMPLETE)
 
     def sentences(self, script: Participant, *, is_common: bool) -> list[str]:
-        """is_common: whether other machines have ended with the same model."""
+        """Return the summary messages about the final model. `is_common` is whether other peers ended with the same model."""
         if isinstance(script, CommonSteps):
             return [f"{REPLACED}; other peers may have loaded different weights"] * self.has_replaced
         if self.has_replaced:

@@ -1,7 +1,8 @@
-"""A script that makes its own steps, and whose daemon mixes the models (grapevine/daemon/gossip/script_link.py).
+"""A script that takes local steps while its daemon mixes the models (grapevine/daemon/gossip/script_link.py).
 
-It reports its model after the steps of a round, when a new round has opened, and otherwise as often as this costs almost no time. So a
-round that closes early has most of its steps."""
+It reports its model after a round's steps, when a new round opens, and in between as often as the overhead allows. A round that closes
+early therefore includes most of its steps.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +22,17 @@ from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 #: Reports within a round take at most this fraction of the time.
 REPORTING: Final = 0.04
-#: So many first steps have whole batches. They are reported one by one, so that the daemon knows the time of such a step.
+#: This many initial steps use full batches. Each is reported separately, so that the daemon can time an unsharded step.
 WHOLE_STEPS: Final = 2
 
 
 class OwnSteps(Participant):
-    """slots: if it also averages its gradients with those of its neighbours. parts: as in `Participant`."""
+    """A participant that takes local steps between rounds of model averaging.
+
+    Args:
+        slots: Shared gradient memory if gradients are also averaged with the neighbours, otherwise None.
+        parts: Passed on to `Participant`.
+    """
 
     def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
         super().__init__(*parts)

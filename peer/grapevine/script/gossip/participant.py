@@ -32,11 +32,11 @@ from grapevine.script.step_gradients.gradient_vector import GradientVector
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice
 
-#: A loop that skips steps reports so often, in seconds.
+#: The interval between reports while a loop skips steps, in seconds.
 REPORT_SECONDS: Final = 1.0
-#: If the mean of all models takes longer, a line says what the script waits for.
+#: Grapevine prints a message if the script waits longer than this for the averaged model.
 PATIENT_SECONDS: Final = 10.0
-#: A line says what the script waits for if a round takes so many seconds.
+#: Grapevine prints a message if a round takes longer than this.
 SLOW_SECONDS: Final = 60.0
 SLOW_SITE: Final = "waiting for the other peers; a site may be validating, restarting or disconnected"
 ONE_RATE: Final = (
@@ -49,10 +49,15 @@ def trained_ids(optimizer: Optimizer) -> list[int]:
 
 
 class Participant(ABC):
-    """mixed: the last reply. first: the loop skips up to here: its steps, and the optimizers of the last one.
+    """The script's side of one gossip phase.
 
-    has_mean: whether the model is that from the end of a loop. is_stopped: whether the loop goes on nevertheless, because another site has
-    ended it. samples: of the present gradient; 0 if it is skipped."""
+    Attributes:
+        mixed: The daemon's last reply.
+        first: The position to which the loop skips: a step count, and a number of optimizers within the last step.
+        has_mean: Whether the script holds the averaged model from the end of a loop.
+        is_stopped: Whether the loop is still running although another site ended the training.
+        samples: The number of samples in the current gradient, or 0 if it is skipped.
+    """
 
     slots: GradientSlots | None
 
@@ -69,7 +74,7 @@ class Participant(ABC):
         self.has_mean = self.is_stopped = self._awaits_reply = False
         self.say_once = cache(print_notice)
         self._daemon, self._request, self._gradients, self._times = daemon, request, gradients, times
-        self._rates: dict[int, float] = {}  # by the number of a sum in its step
+        self._rates: dict[int, float] = {}  # by the index of the all-reduce within its step
         self._state: Received | None = None
         self._report_at, self._in_round = 0.0, 0
         self._last_gradients = WeakKeyDictionary[GradientVector, tuple[Tensor, int]]()
@@ -81,7 +86,7 @@ class Participant(ABC):
 
     @property
     def is_over(self) -> bool:
-        """Whether the loop skips all its further steps."""
+        """Whether the loop skips all its remaining steps."""
         return self.mixed.is_over or self.is_stopped
 
     @property
@@ -101,7 +106,7 @@ class Participant(ABC):
         self.first = self.mixed.position, self.mixed.num_stepped
 
     def before_step(self, optimizer: Optimizer, samples: float) -> bool:
-        """Return whether the optimizer makes its step with its own gradient; otherwise `add_up` follows."""
+        """Return whether the optimizer takes its step with its own gradient; otherwise `add_up` follows."""
         self.count.add_gradient(trained_ids(optimizer))
         self.samples = 0.0 if self.skips else samples
         if self.samples and (number := self.count.key[1]) < MAX_RATES:
@@ -111,7 +116,7 @@ class Participant(ABC):
         return self.samples > 0 and self._keeps_gradient
 
     def add_up(self, optimizer: Optimizer, own: Contribution) -> Sum:
-        """As `Adder.add_up`. A gradient that is not finite is left out, unless a GradScaler must see it."""
+        """Replace the gradient by the one to apply. A non-finite gradient is dropped, unless a GradScaler must see it."""
         gradient = self._gradients.vector_of(optimizer)
         own = own._replace(weight=self.samples * gradient.take_density() * own.is_finite)
         if self.skips:
@@ -144,7 +149,7 @@ class Participant(ABC):
             self._between_steps()
 
     def end_loop(self) -> None:
-        """Wait until the other loops have ended too, and continue with the common model."""
+        """Wait until the other loops have ended too, and continue with the global model."""
         self._report(leaves=True)
         self.has_mean = self.mixed.has_model
         self.leave_loop()
@@ -156,7 +161,7 @@ class Participant(ABC):
             self.count.steps = self.mixed.averaged.began
 
     def _settings(self, optimizer: Optimizer, own: Contribution) -> tuple[str, float]:
-        """Return the settings for the present step, with the common learning rate of the sites, and this rate."""
+        """Return the settings for the current step, with the common learning rate of the sites, and this rate."""
         groups, number = optimizer.param_groups, self.count.key[1]
         rate = max(self.mixed.rates[number : number + 1], default=0.0)
         if rate > rate_of(groups) or (rate and self.count.plan.stride > 1):
@@ -182,7 +187,7 @@ class Participant(ABC):
     # the state of the optimizers
 
     def save(self, *, ends_phase: bool = False) -> None:
-        """ends_phase: the optimizers belong to the next phase already, so their settings are left out."""
+        """Save the optimizer state. With `ends_phase`, omit the hyperparameters, which already belong to the next phase."""
         self._daemon.send_optimizers(self._pack(ends_phase=ends_phase), self.count.steps)
 
     @abstractmethod
@@ -199,7 +204,7 @@ class Participant(ABC):
     # requests
 
     def ask(self, request: Moved | Lengths | MixGradient, since: float | None = None) -> Message | None:
-        """Return the reply of the daemon; None: it has ended. since: when the loop has begun to prepare the request."""
+        """Send a request, and return the reply, or None if the daemon exited. `since` is when the loop began to prepare the request."""
         self._finish_request()
         since, self._awaits_reply = since or time.monotonic(), True
         self._daemon.send(request)
@@ -237,7 +242,7 @@ class Participant(ABC):
         return is_asked
 
     def _report(self, since: float | None = None, **fields: Any) -> None:
-        """Send the steps since the last report to the daemon. fields: further ones of `Moved`."""
+        """Report the steps since the last report to the daemon. `fields` are additional fields of `Moved`."""
         moved, loss = (
             self._times.take()._replace(keeps_training=self._request.keeps_training, **fields),
             self._times.loss,

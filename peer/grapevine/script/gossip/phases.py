@@ -58,15 +58,19 @@ def _num_batches(layer: nn.Module) -> int | None:
 
 
 class Phases:
-    """number: that of the present phase, from 1. difference: why the machines have ended with different models, or empty.
+    """Manages the script's training phases.
 
-    planned: the steps of the training loop, if this phase has begun inside it and they are known."""
+    Attributes:
+        number: The current phase, starting at 1.
+        difference: Why the peers ended with different models, or an empty string.
+        planned: The training loop's number of steps, if it is known and this phase began inside the loop.
+    """
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest) -> None:
         self.number, self.difference, self.planned = 0, "", 0
         self.frozen = FrozenWeights(daemon, has_own_data=request.has_own_data)
         self._daemon, self._request = daemon, request
-        self.missing: list[str] = []  # sentences about the sites that earlier phases have lacked
+        self.missing: list[str] = []  # messages about the sites that were missing in earlier phases
         self._untrained = 0  # the checksum at the end of the last loop
         self._norms: list[tuple[weakref.ref[nn.Module], int | None]] = []
         self.batch_norm = BatchNormFreezer(WARM_UP if request.freezes_automatically else request.freeze_batch_norm or 0)
@@ -74,7 +78,11 @@ class Phases:
         self._warned: set[str] = set()
 
     def begin(self, model: ModelVector, message: Model, *, may_freeze: bool) -> None:
-        """Join the next phase of the run. may_freeze: as in `CommonSteps`. Raises ClusterError."""
+        """Join the next phase of the run. Raises ClusterError.
+
+        Args:
+            may_freeze: Whether this site requests frozen BatchNorm statistics if its data are non-IID.
+        """
         self._may_freeze = may_freeze
         self.number += 1
         if self.number > 1:
@@ -94,9 +102,12 @@ class Phases:
             self._norms = [(weakref.ref(each), _num_batches(each)) for each in layers if isinstance(each, BatchNorm)]
 
     def after_step(self, steps: int, frozen_at: int = 0) -> None:
-        """Freeze BatchNorm, or warn about it. steps: the completed common steps of this phase, including skipped ones.
+        """Freeze BatchNorm, or warn about it.
 
-        frozen_at: as in `Mixed`. The ring decides it anew in each phase."""
+        Args:
+            steps: The completed global steps of this phase, including skipped ones.
+            frozen_at: The step at which the ring freezes BatchNorm, or 0. It is decided again in each phase.
+        """
         had_frozen, is_automatic = self.batch_norm.has_frozen, self._request.freezes_automatically
         self.batch_norm.after_step(steps, is_enabled=not is_automatic or 0 < frozen_at <= steps)
         if self.batch_norm.has_frozen and not had_frozen:
@@ -130,7 +141,7 @@ class Phases:
             )
 
     def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
-        """Leave the run, and compare the final model with those of the others. save: as in `DaemonConnection.finish`."""
+        """Leave the run, and compare the final model with the other peers'. `save` sends the final state if it is requested."""
         if self._has_trained_norm and not self.batch_norm.has_frozen:
             self._warn(BATCH_NORM)
         if self._request.freeze_batch_norm and not self.batch_norm.has_frozen:

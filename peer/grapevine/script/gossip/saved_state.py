@@ -1,4 +1,4 @@
-"""The state of a script's optimizers, on its way into a snapshot and back."""
+"""Saves a script's optimizer state to a snapshot, and restores it."""
 
 from __future__ import annotations
 
@@ -21,26 +21,30 @@ from grapevine.system.own_process import print_warning
 
 
 def packed(read: Callable[[], Any]) -> Tensor | None:
-    """None: the other machine or a later process begins with new optimizers."""
+    """Serialize a state. If this returns None, the receiving peer or resumed process starts with fresh optimizers."""
     with suppress(StateError, BadSnapshot):
         return pack_tree(read())
     return None
 
 
 def own_state(gradients: Gradients) -> TrainingState:
-    """Return the state of a script that makes its own steps. Another one loads it right after a step."""
+    """Return the state of a script that takes local steps. The receiver loads it right after a step."""
     return gradients.state() if gradients.is_between_steps else _without_schedules(gradients.state(), gradients)
 
 
 def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingState:
-    """Inside a step, they are further than after the last one. Skipped steps make them right anyway, unless they follow the loss."""
+    """Return a state without its learning-rate schedules.
+
+    In the middle of a step, they are ahead of the last completed step. Skipped steps advance them correctly anyway, unless they depend on
+    the loss.
+    """
     if any(isinstance(each, ReduceLROnPlateau) for each in schedulers_of(gradients.optimizers)):
         return state
     return state | {"schedulers": [], "optimizers": [each | {"settings": []} for each in state["optimizers"]]}
 
 
 def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: bool = True) -> Tensor:
-    """Return the state of a script that exchanges gradients. Its moments are common, so they may leave a site. The rest may not."""
+    """Return the state of a script that exchanges gradients. Only its moments, which are equal at all sites, may leave a site."""
 
     def own() -> Any:
         state = gradients.state()
@@ -54,20 +58,20 @@ def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: b
 
 
 class Received:
-    """A state that the script loads after so many `steps`."""
+    """A state that the script loads when it reaches `steps`."""
 
     def __init__(self, reply: Mixed) -> None:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
-        """is_in_step: whether the script has a gradient already."""
+        """Load the state. `is_in_step` is whether the script has already computed a gradient."""
         try:
             if self._moments:
                 gradients.restore_moments(_without_nan(unpack_tree(self._moments)))
             if self._own:
                 state = unpack_tree(self._own)
                 _without_nan([(each["states"], each["settings"]) for each in state["optimizers"]])
-                if is_in_step:  # the present gradient has the old scale
+                if is_in_step:  # the current gradient has the old scale
                     state = _without_schedules(state, gradients) | {"scalers": []}
                 gradients.restore(state, skips=not is_in_step)
         except (StateError, BadSnapshot, LookupError, TypeError, AttributeError, ValueError) as error:

@@ -75,10 +75,10 @@ class SiteRules:
     """Keeps the script of a site in step with the other sites.
 
     Args:
-        end_loop: Ends the training loop, and loads the common model.
+        end_loop: Ends the training loop, and loads the global model.
 
     Attributes:
-        planned: The steps of the present loop, or 0 if they are unknown.
+        planned: The steps of the current loop, or 0 if they are unknown.
         failure: Why the script lacks the result of its training, or None.
     """
 
@@ -91,7 +91,7 @@ class SiteRules:
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
         self._num_made = self._num_left_out = 0
         self._knows_length = True
-        self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the present step of the script, in order
+        self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the current step of the script, in order
         self._samples = 1.0
         self._warn_once = cache(print_warning)
 
@@ -106,7 +106,11 @@ class SiteRules:
         return samples
 
     def before_step(self, site: Participant, samples: float, planned: int) -> None:
-        """Call this before each common step. planned: the steps of the loop, unless they can be found now. Raises ClusterError."""
+        """Apply the rules before each global step. Raises ClusterError.
+
+        Args:
+            planned: The loop's number of steps, used if it can't be determined now.
+        """
         count, last = site.count, site.mixed.last
         if count.num_changes > MAX_CHANGES and count.plan.max_stride > 1:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
@@ -128,7 +132,7 @@ class SiteRules:
             self._warn_once(TINY_BATCH.format(samples))
 
     def after_step(self, site: Participant, optimizer: Optimizer) -> None:
-        """Follow the common model until the next batch of this site is due. So the script computes each gradient at the newest weights."""
+        """Apply the other sites' updates until this site's next batch is due, so that each gradient is computed at the newest weights."""
         count = site.count
         if count.is_following or count.plan.stride == 1:
             return

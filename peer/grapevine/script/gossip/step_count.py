@@ -1,6 +1,6 @@
-"""Counts the common steps of all sites, which are those of the largest one.
+"""Counts the global steps of all sites, which are those of the largest one.
 
-A site with 1/k of its batches has the stride k. After each step of its script, it follows the common model for k - 1 steps."""
+A site with 1/k of its batches has the stride k. After each step of its script, it follows the global model for k - 1 steps."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from grapevine.channel.gossip import SumKey
 from grapevine.members.site_lengths import SitePlan
 
-#: A rounding error must not move the common step at the end of an epoch.
+#: A rounding error must not move the global step at the end of an epoch.
 ROUNDING: Final = 1e-6
 
 
@@ -18,11 +18,11 @@ class StepCount:
     """The position of a script. All optimizers of a GAN together make one step.
 
     Attributes:
-        steps: The common steps that it has made, followed or skipped.
+        steps: The global steps that it has made, followed or skipped.
         num_stepped: How many optimizers have made their part of the last step.
-        in_loop: The steps that the script itself has begun in its present training loop.
-        is_following: Whether the present step has no batch of this site.
-        plan: The stride and the weight of this site in the present loop.
+        in_loop: The steps that the script itself has begun in its current training loop.
+        is_following: Whether the current step has no batch of this site.
+        plan: The stride and the weight of this site in the current loop.
         num_changes: How often a step has used another number of optimizers than the one before.
     """
 
@@ -36,7 +36,7 @@ class StepCount:
         self.in_loop = self.num_changes = 0
         self._loop_start = self._num_sums = 0
         self._trained: set[int] = set()  # the ids of the parameters that have had their step
-        self._num_optimizers = [0, 0]  # in the last step and in the present one
+        self._num_optimizers = [0, 0]  # in the last step and in the current one
 
     def is_new(self, parameters: Collection[int]) -> bool:
         """Return whether a gradient for the parameters with these ids begins a step."""
@@ -66,18 +66,18 @@ class StepCount:
 
     @property
     def key(self) -> SumKey:
-        """Of the sum to which the last gradient belongs."""
+        """The key of the all-reduce to which the last gradient belongs."""
         return self.steps + (not self._trained), self._num_sums - 1
 
     @property
     def must_follow(self) -> bool:
-        """Whether all optimizers have made their step, and the next common step has no batch of this site."""
+        """Whether all optimizers have taken their step, and the next global step has no batch of this site."""
         expected, made = self._num_optimizers
         return self.plan.stride > 1 and made >= expected and self.steps < self._due
 
     @property
     def _due(self) -> int:
-        """The number of common steps before the next step of the script."""
+        """The number of global steps before the next step of the script."""
         plan = self.plan
         steps = self.in_loop * plan.stride
         # Each step of a checkpoint in format 2 stands for `max_stride` steps of the largest site.

@@ -14,14 +14,19 @@ from grapevine.options.request import ClusterRequest
 from grapevine.script.loader.batches import Batches
 from grapevine.system.own_process import print_notice
 
-#: The gain is calculated anew after so many seconds.
+#: The interval at which the speedup is recomputed, in seconds.
 GAIN_SECONDS: Final = 1.0
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 
 
 @dataclass(slots=True)
 class _Unreported:
-    """The steps since the last report. samples, whole: of this machine, and of their batches."""
+    """The steps since the last report.
+
+    Attributes:
+        samples: The number of samples that this peer computed.
+        whole: The number of samples in the global batches.
+    """
 
     num_steps: int = 0
     samples: float = 0.0
@@ -31,7 +36,11 @@ class _Unreported:
 
 
 class StepTimes:
-    """loss: of the last step, if the loop reports it."""
+    """Accumulates step times and sample counts.
+
+    Attributes:
+        loss: The loss of the last step, if the loop reports it.
+    """
 
     def __init__(self, request: ClusterRequest, batches: Batches) -> None:
         self._has_own_batches = request.whole_batches or request.has_own_data
@@ -42,7 +51,7 @@ class StepTimes:
         self._stepped_at = self._gain_at = 0.0
 
     def add_step(self, samples: float, mixed: Mixed) -> None:
-        """If the machines have different batches, all of them together count as one batch in the summary."""
+        """Record a step. If the peers use different batches, the summary counts them together as one global batch."""
         now, new = time.monotonic(), self._new
         whole = samples if self._has_own_batches else max(self._batches.num_whole, samples)
         if samples:
@@ -60,7 +69,7 @@ class StepTimes:
         self.pace.add_wait(seconds, max(num_steps, 1), num_bytes)
 
     def take(self) -> Moved:
-        """Return a report with the figures since the last one."""
+        """Return a report with the measurements since the last one."""
         new, self._new = self._new, _Unreported()
         if (now := time.monotonic()) >= self._gain_at:
             self._gain_at, self._gain = now + GAIN_SECONDS, Gain(self.pace.gain, *self.pace.limit())

@@ -23,7 +23,9 @@ OF_FRAMEWORKS: Final[dict[str, Callable[[Any], float]]] = {
 def planned_steps(optimizers: list[Optimizer], *, has_epochs: bool = False) -> int:
     """Return the steps of a training loop, or 0 if they are unknown. Call this in its second step.
 
-    has_epochs: whether the length of an epoch is known. It is a safer measure than `T_max`, after which a schedule can go on."""
+    Args:
+        has_epochs: Whether the length of an epoch is known. It is a safer measure than `T_max`, after which a schedule can go on.
+    """
     for name, runner in running_frameworks():
         with suppress(Exception):  # the training is endless, or this is another version
             return max(int(OF_FRAMEWORKS[name](runner)), 0)

@@ -1,1 +1,1 @@
-"""Gives this machine its shard of each batch of a loader, for shared batches and for gossip. Begin to read at batches.py."""
+"""Gives this peer its shard of each DataLoader batch, for loader sharding and gossip. Start reading at batches.py."""

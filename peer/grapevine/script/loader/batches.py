@@ -1,8 +1,8 @@
-"""Gives this machine its shard of each training batch of an unmodified script, as a DistributedSampler with uneven shards would.
+"""Gives this peer its shard of each training batch of an unmodified script, as a DistributedSampler with uneven shards would.
 
-All machines draw the same random order (random_order.py), and each takes another part of each batch. So together they use each sample once,
-as one machine would. A loader's batches are divided only when an optimizer has made a step with them. Until then, and in evaluations, each
-machine reads whole batches, which is always correct. Batches that another thread of the script reads are never divided.
+All peers draw the same random order (random_order.py), and each takes a different shard of each batch. Together they use each sample once,
+as a single machine would. A loader is sharded only after an optimizer has stepped on its batches. Until then, and in evaluations, each peer
+reads full batches, which is always correct. Batches that another thread reads are never sharded.
 
 A peer that is behind gets placeholders (placeholders.py) until its loaders reach the position of the others (position.py).
 """
@@ -55,7 +55,7 @@ from grapevine.system.torch_internals import (
 
 T = TypeVar("T")
 
-#: After the end of the training, a script that still asks for so many epochs waits for a number of steps that never comes.
+#: After the end of the training, a script that still asks for this many epochs waits for a number of steps that never comes.
 MAX_EMPTY_PASSES: Final = 1000
 #: A position describes at most this many training loaders.
 MAX_LOADERS: Final = 64
@@ -64,7 +64,7 @@ _active: Batches | None = None
 
 
 class TrainingComplete(SystemExit):
-    """The training is complete on all machines, but this loop does not end with its data. A program of the user ends with exit code 0, or
+    """The training is complete on all peers, but this loop does not end with its data. A program of the user ends with exit code 0, or
     continues after its `with` block."""
 
     def __init__(self) -> None:
@@ -72,33 +72,38 @@ class TrainingComplete(SystemExit):
 
 
 def take_part(batch: T) -> T:
-    """Return this machine's part of a batch. Use this in training loops that make their batches themselves, without a DataLoader.
+    """Return this peer's shard of a batch, for training loops without a DataLoader. Outside a cluster, return the full batch.
 
-    batch: a tensor, an array or a list with one element for each sample, or a tuple or dict of them. Outside a cluster, the result is the
-    whole batch."""
+    Args:
+        batch: A tensor, an array or a list with one element for each sample, or a tuple or dict of them.
+    """
     return batch if _active is None else _active.take_part(batch)
 
 
 class Batches:
-    """Divides the training batches of the script in this process.
+    """Shards the training batches of the script in this process.
 
-    num_empty_passes: how many epochs had no data, because the training is complete.
-    on_training_break: called at most once after each step, when the epoch ends or an evaluation begins.
-    on_request: called when the script requests a batch.
-    min_samples: a shard is filled up to so many samples. random: the random numbers of the steps.
+    Args:
+        seed: The seed that all peers share. None for a site with its own data, whose random state is left unchanged.
+        begin: Called once, before the first batch is sharded. The script has run at least two steps by then.
+        are_whole: Whether this peer computes full batches. It then reads an epoch's batches in a different order than the other peers.
 
-    seed: the same on all machines of the cluster; None: this is a site with its own data, whose random numbers stay as they are.
-    begin: called once, before the first batch is divided. The script has made at least two
-    steps by then. are_whole: this machine computes whole batches. It reads the batches of an epoch in another order than the others."""
+    Attributes:
+        num_empty_passes: The number of epochs that had no data because training is complete.
+        on_training_break: Called at most once after each step, when the epoch ends or an evaluation begins.
+        on_request: Called when the script requests a batch.
+        min_samples: Shards are padded to this many samples.
+        random: Manages the random state during steps.
+    """
 
     def __init__(self, seed: int | None, begin: Callable[[], None], *, are_whole: bool = False) -> None:
         self._seed, self._begin = seed, begin
         self._are_whole = are_whole
-        self._offset = 0.0  # where it begins to read whole batches, as a fraction of an epoch
+        self._offset = 0.0  # where it begins to read full batches, as a fraction of an epoch
         self._has_begun = self._has_ended = False
         self.min_samples = 1
         self._schedule = PartSchedule()
-        self.own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
+        self.own_seed = 0  # added to the seeds of worker processes, so that peers augment their samples differently
         self._order = OrderState()
         self.random = StepRandom()
         self._modes = Modes()
@@ -130,43 +135,43 @@ class Batches:
 
     @property
     def num_samples(self) -> int:
-        """How many samples this machine has computed."""
+        """How many samples this peer has computed."""
         return self._steps.num_samples
 
     @property
     def num_whole(self) -> int:
-        """How many samples the last step should have on all machines together; 0: unknown."""
+        """The global batch size of the last step, or 0 if unknown."""
         return self._steps.num_whole
 
     @property
     def num_copies(self) -> int:
-        """How many further samples the last step has computed, because shards of one sample were filled up."""
+        """The number of padding samples that the last step computed for single-sample shards."""
         return self._steps.num_single * (self.min_samples - 1)
 
     @property
     def is_first_part(self) -> bool:
-        """Whether the script has received a part of a batch for the first time, and has made no step with it yet."""
+        """Whether the script has received a shard of a batch for the first time, and has taken no step with it yet."""
         return self._steps.is_first_part
 
     @property
     def digest(self) -> int:
-        """Identifies the samples of the last batch that the script has used; 0: unknown. If the machines have different digests, their data
-        have different orders. For a stream, the digest contains only the number of worker processes and the position."""
+        """Identifies the samples of the last batch that the script has used, or 0 if unknown. If the peers have different digests, their
+        data have different orders. For a stream, the digest contains only the number of worker processes and the position."""
         return self._steps.digest
 
     @property
     def problem(self) -> str | None:
-        """Why the batches can't be divided, and what to do; None if they can."""
+        """Why the batches can't be sharded, and what to do; None if they can."""
         return problem_with(self._longest, self._steps.count, self._steps.num_repeated)
 
     @property
     def batch_size(self) -> int:
-        """The size of the largest batch that the machines divide; 0: they divide none."""
+        """The size of the largest sharded batch, or 0 if none is sharded."""
         return 0 if self._are_whole or self.problem is not None else self._longest or 0
 
     @property
     def epoch(self) -> int:
-        """How many batches the loop of the last step reads; 0: unknown. Of several loaders, the longest one counts."""
+        """How many batches the loop of the last step reads, or 0 if unknown. Of several loaders, the longest one counts."""
         looped = [each for each in self._steps.latest if each.is_looped]
         return max((each.num_poisson_batches or each.length or 0 for each in looped or self._steps.latest), default=0)
 
@@ -195,10 +200,14 @@ class Batches:
         return self._own.source.longest or self._sources.longest
 
     def use_part(self, part: Part, delay: int, machine: int = 0) -> None:
-        """Compute this part of each batch, after `delay` more training batches. If a step uses several batches, the part changes with
-        the first of them. If that batch has been requested already, the part changes with the next one.
+        """Switch to this shard of each batch after `delay` more training batches.
 
-        machine: the number of this one. Machines that join one after another can get the same part, but need different random numbers."""
+        With gradient accumulation, the shard changes at the first batch of a step. If that batch was already requested, it changes at the
+        next one.
+
+        Args:
+            machine: This peer's id. Peers that join one after another can get the same shard, but need different random numbers.
+        """
         if part.start > 0 and not self.own_seed and self._seed is not None:
             self.own_seed = round(part.start * 2**32) - machine
             if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
@@ -237,21 +246,21 @@ class Batches:
         self._placeholder_size = max(num_samples, self.min_samples)
 
     def end_skip(self, *, has_arrived: bool) -> None:
-        """Load real batches again. has_arrived: whether the loop is exactly at the position of `skip_to`."""
+        """Load real batches again. `has_arrived` is whether the loop is exactly at the position passed to `skip_to`."""
         target, self._target, self._target_passes = self._target, None, []
         if target is not None and has_arrived and self._num_passes != target["num_passes"]:
             self._num_passes, self._order.state = target["num_passes"], target["order"]
 
     def catch_up(self, num_steps: int) -> None:
-        """Leave out this machine's part of the next steps whose batches loaders request, because it is late by so many."""
+        """Drop this peer's shard from the next requested steps, to make up for the steps by which it is behind."""
         self._schedule.num_late += num_steps
 
     def samples_of_step(self) -> float:
-        """Return how much the gradient of this step counts. Call this exactly once for each step of an optimizer, also before `begin`.
+        """Return the weight of this step's gradient. Call this exactly once per optimizer step, even before `begin`.
 
-        This is the number of samples that this machine has computed since the last step. It is 0 if its part was empty. If the step has no
-        new batch, as in a GAN, the result is that of the last step. It is 1 if the script has no DataLoader, and for each batch without a
-        known size."""
+        The weight is the number of samples that this peer computed since the last step, or 0 for an empty shard. A step without a new
+        batch, as in a GAN, repeats the last weight. A script without a DataLoader counts 1, as does each batch of unknown size.
+        """
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
         weight, self.phase = self._steps.finish(), Phase.AFTER_STEP
@@ -278,9 +287,9 @@ class Batches:
         return self.num_empty_passes > 0 and (isinstance(error, kinds) or lacks_values or is_stopped)
 
     def take_part(self, batch: T) -> T:
-        """Return this machine's part of a batch that the loop has made itself. Each call counts as one batch."""
+        """Return this peer's shard of a batch that the loop has made itself. Each call counts as one batch."""
         if not torch.is_grad_enabled() or self._steps.has_divided_batch:
-            return batch  # an evaluation, or a DataLoader has divided it already
+            return batch  # an evaluation, or a DataLoader has sharded it already
         self._join(self._own.source)
         has_loader = self._sources.longest or self._has_older_pass
         if isinstance(batch, list) and has_loader and len(set(map(num_samples, batch)) - {0}) == 1:
@@ -347,7 +356,7 @@ class Batches:
             raise TrainingComplete
         return True
 
-    # parts
+    # shards
 
     def _trains_with(self, progress: Progress) -> bool:
         return progress.is_training and not self._evaluates(progress.source) and torch.is_grad_enabled()
@@ -358,13 +367,13 @@ class Batches:
     def _is_skipped(self, progress: Progress) -> bool:
         """Return whether the next batch that a pass requests is a placeholder.
 
-        The last batch before the target is real, because the script adds it to its sums after it has got those of the run."""
+        The last batch before the target is real, because the script adds it to its sums after it received those of the run."""
         if self._target is None or progress.source.is_cycled or not self._trains_with(progress):
             return False
         return has_used(self._target, progress.first, progress.length, progress.num_requested + 1)
 
     def _next_part(self, progress: Progress, length: int) -> Part | None:
-        """Return this machine's part of the next batch; None: the batch is not divided."""
+        """Return this peer's shard of the next batch, or None if the batch is not sharded."""
         if not self._trains_with(progress):
             return None
         return self._schedule.next_part(
@@ -372,7 +381,7 @@ class Batches:
         )
 
     def _divide(self, current: Pass, indices: Any, is_batch: bool, dataset: Any) -> Any:
-        """Return the indices of this machine's part of a batch. If it is empty, a sample takes its place."""
+        """Return the indices of this peer's shard of a batch. If it is empty, a sample takes its place."""
         length = len(indices) if is_batch else 1
         part = self._next_part(current, length)
         is_cut = is_batch and part not in (None, WHOLE)
@@ -408,7 +417,7 @@ class Batches:
 
     @contextmanager
     def active(self, *, has_seed: bool = False) -> Iterator[None]:
-        """Divide the training batches of all loops that run inside a `with` block. has_seed: the script has set a seed already."""
+        """Shard the training batches of all loops inside a `with` block. `has_seed` is whether the script already set a seed."""
         global _active
         if not has_seed and self._seed is not None:
             seed_generators(self._seed)
@@ -457,7 +466,7 @@ class Batches:
             self.random.leave_pass(self._num_passes)
 
     def _is_other_loop(self) -> bool:
-        """Return whether this is not the training loop, but another thread that evaluates the model, or a data set that reads a loader."""
+        """Return whether this is not the training loop, but another thread that evaluates the model, or a dataset that reads a loader."""
         thread = threading.get_ident()
         self._threads.add(thread)
         return thread in self._reading or not self._is_own_thread()
@@ -490,7 +499,7 @@ class Batches:
                 random = current.random
             with random:
                 make(iterator, loader)
-            if not isinstance(loader.dataset, IterableDataset):  # all machines must read the same stream
+            if not isinstance(loader.dataset, IterableDataset):  # all peers must read the same stream
                 setattr(iterator, BASE_SEED, getattr(iterator, BASE_SEED) + self.own_seed)
 
         return new

@@ -1,4 +1,4 @@
-"""Divides batches that a training loop makes itself, without a DataLoader."""
+"""Shards batches that a training loop makes itself, without a DataLoader."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any, Final
 
-#: After so many steps without a batch, the script has no DataLoader.
+#: After this many steps without a batch, the script is assumed to have no DataLoader.
 NUM_STEPS_WITHOUT_BATCH: Final = 5
 
 
@@ -48,8 +48,13 @@ def _is_collection(value: Any) -> bool:
 
 
 def problem_with(longest: int | None, num_steps: int, num_repeated: int) -> str | None:
-    """Return why batches can't be divided, and what to do; None if they can. longest: the size of the largest batch; 0: unknown, None:
-    there was none. num_steps: how many steps the script has made. num_repeated: as in `Steps`."""
+    """Return why the batches can't be sharded and how to fix it, or None if they can.
+
+    Args:
+        longest: The size of the largest batch; 0 if it is unknown, and None if there was no batch.
+        num_steps: The number of steps so far.
+        num_repeated: The number of consecutive steps that reused the same full batches.
+    """
     if longest is None and num_steps >= NUM_STEPS_WITHOUT_BATCH:
         return (
             "the loop reads no DataLoader in its own thread, so its batches can't be sharded automatically; shard them with "

@@ -33,11 +33,15 @@ OWN_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
 
 @dataclass
 class Source:
-    """The loaders that read the same data set in the same way. Many scripts create a new loader for each epoch.
+    """The loaders that read the same dataset in the same way. Many scripts create a new loader for each epoch.
 
-    is_training: an optimizer has made a step with these batches. ignores_mode: its passes begin while the model is still in evaluation
-    mode. longest: the size of its largest batch; 0: unknown. places: those of its passes with which an optimizer has made a step.
-    is_cycled: whether `itertools.cycle` repeats its batches; None before its first step."""
+    Attributes:
+        is_training: Whether an optimizer has stepped on these batches.
+        ignores_mode: Whether its passes begin while the model is still in evaluation mode.
+        longest: The size of its largest batch, or 0 if unknown.
+        places: The call sites of the passes that were used for training.
+        is_cycled: Whether `itertools.cycle` repeats its batches. None before its first step.
+    """
 
     is_training: bool = False
     ignores_mode: bool = False
@@ -47,18 +51,18 @@ class Source:
 
 
 class Sources:
-    """Finds the source of a loader. A data set that is created again for each epoch keeps its source."""
+    """Finds the source of a loader. A dataset that is created again for each epoch keeps its source."""
 
     def __init__(self) -> None:
         self._all: dict[tuple[object, ...], Source] = {}
-        self._old: dict[tuple[object, ...], Source] = {}  # of data sets that no longer exist
+        self._old: dict[tuple[object, ...], Source] = {}  # of datasets that no longer exist
 
     def of(self, loader: DataLoader[Any]) -> Source:
         kind = (loader.batch_size, type(loader.sampler))
         if (found := self._all.get((id(loader.dataset), *kind))) is not None:
             return found
         description = (type(loader.dataset), _num_samples(loader.dataset), *kind)
-        for owner in (loader.dataset, loader):  # some data sets have no weak references, for instance a list
+        for owner in (loader.dataset, loader):  # some datasets have no weak references, for instance a list
             key = (id(owner), *kind)
             if key in self._all:
                 break
@@ -73,12 +77,12 @@ class Sources:
 
     @property
     def longest(self) -> int | None:
-        """The size of the largest training batch; 0: unknown, None: there was none."""
+        """The size of the largest training batch; 0 if it is unknown, and None if there was no batch."""
         return max((s.longest for s in (*self._all.values(), *self._old.values()) if s.is_training), default=None)
 
 
 def _num_samples(dataset: Any) -> int | None:
-    """Return the length of a data set. A stream is not asked for it, because torch warns if its answer is wrong."""
+    """Return the length of a dataset. A stream is not asked for it, because torch warns if its answer is wrong."""
     with suppress(TypeError, NotImplementedError):
         return None if isinstance(dataset, IterableDataset) else len(dataset)
     return None
@@ -106,8 +110,12 @@ def _expected_size(loader: DataLoader[Any], num_batches: int | None) -> float:
 class LoaderBatch:
     """A batch that a loop has received, or that a loader has requested.
 
-    index: its number within the pass. num_own: how many of its samples this machine computes. num_samples: of all machines; 0: unknown.
-    digest: identifies its samples."""
+    Attributes:
+        index: Its index within the pass.
+        num_own: The size of this peer's shard.
+        num_samples: The global batch size, or 0 if unknown.
+        digest: Identifies its samples.
+    """
 
     origin: Progress
     index: int
@@ -119,14 +127,20 @@ class LoaderBatch:
 
 
 class Progress:
-    """How far the loop is in the batches of one source.
+    """The loop's progress through the batches of one source.
 
-    number: the number of the pass. first: the number of its first batch in the whole training. num_ahead: how many batches a framework
-    receives before the loop uses them. length: the number of batches; None: unknown. num_new: how many batches came since the last step.
-    steps: how many batches came before each step of this pass. place: identifies the loop of the script that reads it; None: the training
-    loop. Scripts also read their training data to evaluate the model, often without `no_grad` and `eval`.
-    step_at: the index of a batch with which a step begins. The next steps follow at equal distances.
-    is_looped: whether a `for` statement reads it. With `next`, the script usually counts steps instead of epochs."""
+    Attributes:
+        number: The index of the pass.
+        first: The index of its first batch within the entire run.
+        num_ahead: The number of batches that a framework prefetches.
+        length: The number of batches, or None if unknown.
+        num_new: The number of batches since the last step.
+        steps: The number of batches before each step of this pass.
+        place: Identifies the loop that reads it, or None for the training loop. Scripts also evaluate on their training data, often without
+            `no_grad` and `eval`.
+        step_at: The index of a batch that begins a step. Later steps follow at equal intervals.
+        is_looped: Whether a `for` statement reads it. With `next`, the script usually counts steps instead of epochs.
+    """
 
     def __init__(self, source: Source, number: int, first: int) -> None:
         self.source, self.number, self.first = source, number, first
@@ -141,7 +155,7 @@ class Progress:
 
     @property
     def is_training(self) -> bool:
-        """Whether an optimizer has made a step with batches of this source, from the same loop."""
+        """Whether an optimizer has taken a step with batches of this source, from the same loop."""
         return self.source.is_training and self.place in self.source.places
 
     @property
@@ -158,7 +172,10 @@ class Progress:
 class Pass(Progress):
     """One iteration over the data of a loader, usually an epoch.
 
-    is_rotated: whether the batches have another order than on the other machines. order_at_start: the state of `order` before the pass."""
+    Attributes:
+        is_rotated: Whether the batch order differs from that on the other peers.
+        order_at_start: The state of `order` before the pass.
+    """
 
     is_rotated = False
 
@@ -188,14 +205,14 @@ class Pass(Progress):
         return self.has_ended or self.iterator() is None
 
     def rotate(self, iterator: Any, start: float) -> None:
-        """Begin at a fraction of the batches, once. iterator: that of the loader."""
+        """Rotate the loader's iterator, once, so that it starts at a fraction of its batches."""
         if start and not (self.is_rotated or self.is_stream) and self.source.is_training:
             self.is_rotated = True
             with self.random:
                 rotate(iterator, start)
 
     def draw(self, draw: Callable[[], Any]) -> Any:
-        """Return the next indices of the sampler. All machines get the same ones."""
+        """Return the next indices of the sampler. All peers get the same ones."""
         self.num_draws += 1
         if self.draws_at_start and self.num_draws > 1:
             return draw()
@@ -204,7 +221,7 @@ class Pass(Progress):
 
 
 def is_in_for_statement() -> bool:
-    """Return whether a `for` statement reads the present batch, perhaps through generators such as that of tqdm."""
+    """Return whether a `for` statement reads the current batch, perhaps through generators such as that of tqdm."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         code = frame.f_code
         if not (code.co_filename.startswith(OWN_FOLDER) or code.co_flags & CO_GENERATOR or code.co_name == "__next__"):
@@ -213,7 +230,7 @@ def is_in_for_statement() -> bool:
 
 
 def place_in_script() -> int:
-    """Return a number that identifies the present calls in the code of the user."""
+    """Return a number that identifies the current call stack in the user's code."""
     calls = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None))
     return hash(tuple(call for call in calls if "-packages" not in call[0] and not call[0].startswith(OWN_FOLDER)))
 
@@ -224,7 +241,7 @@ def attach(current: Pass, iterator: Any) -> None:
 
 
 def pass_of(iterator: Any) -> Pass | None:
-    """Return the pass of an iterator of torch; None: it is not ours."""
+    """Return the pass that is attached to a DataLoader iterator, or None."""
     return getattr(iterator, "grapevine_pass", None)
 
 
@@ -250,9 +267,7 @@ def read_batch(current: Pass, read: Callable[[], Any]) -> tuple[LoaderBatch, Any
 def digest_of(indices: Any, dataset: Any) -> int:
     """Return a number that identifies a batch by its length, its first and its last sample."""
     ends = [indices[0], indices[-1]] if len(indices) else []
-    while isinstance(
-        dataset, Subset
-    ):  # the machines may have divided the data into training and test samples differently
+    while isinstance(dataset, Subset):  # the peers may have different train/test splits
         ends, dataset = [int(dataset.indices[end]) for end in ends], dataset.dataset
     return crc32(f"{len(indices)} {ends}".encode())
 
@@ -275,7 +290,7 @@ class Modes:
         return len(self._evaluated) > 0
 
     def on_step(self) -> None:
-        """Modules that are in evaluation mode during a step are frozen parts of the model, or teachers. They are no sign of an
+        """Record the modules that are in evaluation mode during a step. They are frozen layers or teachers, and do not indicate an
         evaluation."""
         if self.is_evaluation:
             self._frozen |= self._evaluated

@@ -21,7 +21,7 @@ class _SkippedIndices(list[Any]):
 
 
 class _SkippedIndex(int):
-    """The index of a skipped batch, in a data set that returns whole batches."""
+    """The index of a skipped batch, in a dataset that returns full batches."""
 
 
 def request_placeholder(indices: Any, *, is_batch: bool) -> Any:

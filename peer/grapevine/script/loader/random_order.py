@@ -1,6 +1,6 @@
-"""Gives all machines of a cluster the same random order of their training data.
+"""Gives all peers of a cluster the same random order of their training data.
 
-Dropout and augmentation use random numbers too, and how many depends on a machine's part of the batch. So the order of the data gets random
+Dropout and augmentation use random numbers too, and how many depends on a peer's shard of the batch. So the order of the data gets random
 numbers of its own. They replace those of the script only while a sampler or a stream draws.
 """
 
@@ -23,7 +23,7 @@ from torch.utils.data import BatchSampler, DataLoader
 from grapevine.system.torch_internals import SAMPLER_ITERATOR, index_sampler
 from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
-#: `rotate` changes the order of at most so many batches.
+#: `rotate` changes the order of at most this many batches.
 MAX_ROTATED: Final = 100_000
 #: The samplers of these packages use only the random numbers of torch, and draw all of them before their first batch.
 KNOWN_PACKAGES = {"torch", "accelerate", "transformers"}
@@ -32,11 +32,12 @@ FINISHED = {type(iter([])), type(iter(())), type(iter(range(0)))}
 
 
 class OrderState:
-    """The random numbers of torch from which samplers draw the order of the data.
+    """The torch RNG state from which samplers shuffle the data.
 
-    Until the machines share their batches, they make the same steps, so samplers draw from the random numbers of the script, as on one
-    machine. From then on, machines use random numbers at different rates. So the samplers continue with a copy of their own, and still draw
-    the same order as on one machine, if the script uses no other random numbers during its steps."""
+    Before sharding starts, all peers run the same steps, so samplers use the script's RNG. Afterwards, peers consume random numbers at
+    different rates, so samplers continue on a separate copy. The order still matches that of a single machine if the script uses no other
+    random numbers during its steps.
+    """
 
     def __init__(self) -> None:
         self.state: Tensor | None = None
@@ -60,9 +61,11 @@ class OrderState:
 class CommonRandom:
     """Replaces the state of the random generators of torch, `random` and numpy inside a `with` block.
 
-    seeds: determine the random numbers, together with the number of the `with` block. only_torch: leave `random` and numpy alone, which is
-    faster. order: determines those of torch instead of the seeds. Until it is separate, the `with` block has no effect. Nor has it
-    one if a seed is None."""
+    Args:
+        seeds: Determine the random numbers, together with the index of the block. If a seed is None, the block has no effect.
+        only_torch: Leave `random` and numpy unchanged, which is faster.
+        order: Provides torch's state instead of the seeds. The block has no effect until this state is separate from the script's.
+    """
 
     def __init__(self, *seeds: int | None, only_torch: bool = False, order: OrderState | None = None) -> None:
         self._seeds = seeds
@@ -107,12 +110,14 @@ class CommonRandom:
 
 
 class StepRandom:
-    """Gives each machine random numbers of its own while it computes its parts, and all machines the same ones in between.
+    """Gives each peer its own random numbers while it computes its shards, and all peers the same ones in between.
 
-    So they agree when the script shuffles or splits its data, evaluates with noise, or creates another model. All these numbers depend
-    on the last seed that the script has set, so that a run can be repeated.
+    The peers therefore agree when the script shuffles or splits its data, evaluates with noise, or creates another model. All these numbers
+    derive from the script's last seed, so runs are reproducible.
 
-    accelerators: returns the devices whose generators are treated like that of the CPU."""
+    Attributes:
+        accelerators: Returns the devices whose generators are managed along with the CPU's.
+    """
 
     def __init__(self) -> None:
         self.accelerators: Callable[[], Sequence[torch.device]] = tuple
@@ -125,7 +130,7 @@ class StepRandom:
         self._others: object = None  # the states of `random` and numpy at `enter`
 
     def enter(self, own_seed: int, *, is_pass: bool = True) -> None:
-        """Use this machine's own random numbers. is_pass: for a pass over a loader, and not for one batch."""
+        """Switch to this peer's own random numbers, for a pass over a loader if `is_pass`, and otherwise for one batch."""
         if self._common is None:
             if torch.initial_seed() not in (self._own, self._between):
                 self._seed = torch.initial_seed()
@@ -160,9 +165,11 @@ class StepRandom:
                 numpy.random.seed(seed)
 
     def diverge(self, own_seed: int, *, makes_own_batches: bool) -> None:
-        """Give this machine its own random numbers on the accelerators at once, for instance for dropout.
+        """Give this peer its own random numbers on the accelerators at once, for instance for dropout.
 
-        makes_own_batches: the script draws its batches itself, so the machines should not draw the same ones."""
+        Args:
+            makes_own_batches: The script draws its batches itself, so the peers should not draw the same ones.
+        """
         for device in self.accelerators():
             seed_accelerator(device, _mixed(torch.initial_seed(), own_seed))
         if makes_own_batches:
@@ -208,7 +215,7 @@ def has_drawn(indices: Iterator[Any]) -> bool:
 def rotate(iterator: Any, start: float) -> None:
     """Let the iterator of a loader begin at a fraction of its batches. The first ones then follow at the end.
 
-    So machines that compute whole batches read different ones, with any sampler. A sampler without an end is read only up to a limit."""
+    So peers that compute full batches read different ones, with any sampler. A sampler without an end is read only up to a limit."""
     batches = getattr(iterator, SAMPLER_ITERATOR)
     found = list(islice(batches, MAX_ROTATED))
     first = round(start * len(found))

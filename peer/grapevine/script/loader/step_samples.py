@@ -7,18 +7,24 @@ from typing import Final
 
 from grapevine.script.loader.passes import LoaderBatch, Modes, Pass, Progress
 
-#: So many batches between two steps are enough to remember. A script that only evaluates makes no steps at all.
+#: The maximum number of batches remembered between two steps. A script that only evaluates never steps.
 MAX_RECEIVED: Final = 10_000
 
 
 class StepSamples:
     """Counts the samples of each step of the optimizer.
 
-    latest: the passes whose batches the last step has used. next_number: the number of the next training batch that the loop receives.
-    batches_per_step: None until the script has made two steps. num_samples: how many samples this machine has computed.
-    num_whole: how many samples the last step should have on all machines together; 0: unknown. digest: identifies the samples of the last
-    batch. num_repeated: how many steps in a row have used the same whole batches again. counts_on: whether the loop's count of accumulated
-    batches continues in the next epoch. num_single: how many shards from a loader had only one sample in the last step."""
+    Attributes:
+        latest: The passes whose batches the last step used.
+        next_number: The index of the next training batch that the loop receives.
+        batches_per_step: The number of accumulated batches. None until the script has run two steps.
+        num_samples: The number of samples that this peer has computed.
+        num_whole: The global batch size of the last step, or 0 if unknown.
+        digest: Identifies the samples of the last batch.
+        num_repeated: The number of consecutive steps that reused the same full batches.
+        counts_on: Whether gradient accumulation continues across epochs.
+        num_single: The number of single-sample shards from a loader in the last step.
+    """
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
@@ -70,7 +76,7 @@ class StepSamples:
             self.next_number = progress.first + progress.num_received
 
     def finish(self) -> float:
-        """Return how much the gradient of this step counts (`Batches.samples_of_step`)."""
+        """Return the weight of this step's gradient, usually its number of samples."""
         self.count += 1
         self._forget_evaluations()
         if self._received:

@@ -1,6 +1,6 @@
-"""Divides the batches of a stream (`IterableDataset`). A stream has no indices, so each machine reads all samples and keeps its part.
+"""Shards the batches of a stream (`IterableDataset`). A stream has no indices, so each peer reads all samples and keeps its shard.
 
-The samples are read where the data set is: in this process, or in the worker processes of a DataLoader. Each request for a batch contains
+The samples are read where the dataset is: in this process, or in the worker processes of a DataLoader. Each request for a batch contains
 what a worker must know. So this also works if a worker is a new process (`spawn`, `forkserver`).
 """
 
@@ -25,8 +25,12 @@ _patches = ExitStack()
 class StreamRequest(list[None]):
     """A request for the next batch of a stream: a list with one None for each sample, as torch expects it.
 
-    batch: the number of the batch within its pass. part: which samples to return; None: all. order: the seeds of the stream's random
-    numbers. min_samples: how many samples to return at least."""
+    Attributes:
+        batch: The index of the batch within its pass.
+        part: The shard to return, or None for all samples.
+        order: The seeds of the stream's random numbers.
+        min_samples: The minimum number of samples to return.
+    """
 
     def __init__(
         self, length: int, batch: int, part: Part | None, order: tuple[int | None, ...], min_samples: int
@@ -39,8 +43,12 @@ class StreamRequest(list[None]):
 
 
 class StreamBatch(NamedTuple):
-    """The batch that answers a `StreamRequest`. num_own: how many samples belong to this machine's part. num_samples: of the whole
-    batch."""
+    """The batch that answers a `StreamRequest`.
+
+    Attributes:
+        num_own: The size of this peer's shard.
+        num_samples: The global batch size.
+    """
 
     data: Any
     batch: int
@@ -50,7 +58,7 @@ class StreamBatch(NamedTuple):
 
 
 class _Later:
-    """Starts to read a data set only when the first sample is needed, because its random numbers come with the first request."""
+    """Starts to read a dataset only when the first sample is needed, because its random numbers come with the first request."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
@@ -98,13 +106,13 @@ def _return(samples: Any) -> Any:
 
 
 def filled(own: Any, samples: Any, min_samples: int) -> Any:
-    """Return this machine's part of the samples. If it is smaller than `min_samples`, repeat its sample, or the first one of the batch. The
+    """Return this peer's shard of the samples. If it is smaller than `min_samples`, repeat its sample, or the first one of the batch. The
     mean gradient stays the same."""
     return own if len(own) >= min_samples else [*(own if len(own) else samples[:1])] * min_samples
 
 
 def _answer(request: StreamRequest, samples: Any, collate: Callable[[Any], Any], is_batch: bool) -> StreamBatch:
-    """Return this machine's part of the samples. If it is empty, a sample takes its place, because a batch can't be empty."""
+    """Return this peer's shard of the samples. If it is empty, a sample takes its place, because a batch can't be empty."""
     if not is_batch:
         return StreamBatch(collate(samples), request.batch, int(request.part is None), 0, request.part is not None)
     if request.part is None:

@@ -44,7 +44,11 @@ def comparable(state: object) -> object:
 
 
 class ModuleGenerator:
-    """The global generator of `random` or `numpy.random`. is_seeded: whether the script has given it a seed."""
+    """The global generator of `random` or `numpy.random`.
+
+    Attributes:
+        is_seeded: Whether the script seeded it.
+    """
 
     def __init__(self, module: Any, getter: str, setter: str) -> None:
         self.seed, self.get_state, self.set_state = module.seed, getattr(module, getter), getattr(module, setter)
@@ -71,8 +75,12 @@ class ModuleGenerator:
 
 
 class GlobalGenerators:
-    """has_run: whether the program has run before, as with `grapevine.join`. Nothing shows whether it has seeded `random` then, so that
-    generator stays as it is."""
+    """Manages the global generators that the script has not seeded.
+
+    Args:
+        has_run: Whether user code already ran, as with `grapevine.join`. There is then no way to tell whether it seeded `random`, so that
+            generator is left unchanged.
+    """
 
     def __init__(self, *, has_run: bool) -> None:
         self.numpy = ModuleGenerator(numpy.random, "get_state", "set_state")

@@ -31,7 +31,7 @@ FIXED_NOISE: Final = (
     "the script seems to add noise to its gradients under a fixed seed. Anyone who knows or guesses the seed can subtract this noise, so "
     "it gives no differential privacy. Remove the seed, or draw the noise from a secure generator"
 )
-#: So many elements of each gradient are compared.
+#: This many elements of each gradient are compared.
 NUM_SAMPLES: Final = 32
 #: A `torch.Generator()` has this seed until it gets another one.
 DEFAULT_SEED: Final = torch.Generator().initial_seed()

@@ -3,7 +3,7 @@
 - Constructors of modules draw from the common seed, so all sites have the same frozen weights and buffers.
 - The rest of the setup, and `random_split` at any time, draw from the site's secret seed, so a restart keeps the split of the data.
 - The training draws from new entropy of the operating system, so nobody can repeat its noise. It begins when the script has an optimizer
-  and reads a loader, clears or computes gradients, or makes a step.
+  and reads a loader, clears or computes gradients, or takes a step.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from grapevine.security.site_seed import lacks_seeds, seed_file
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import NEXT_INDEX, LoaderIterator
 
-#: So many results of `numpy.random.default_rng()` in the setup are repeatable. Further ones are new in each process.
+#: This many results of `numpy.random.default_rng()` during setup are reproducible. Later ones differ in each process.
 MAX_GENERATORS: Final = 10_000
 
 
 @contextmanager
 def private_randomness(request: ClusterRequest, number: int, *, is_whole_process: bool) -> Iterator[None]:
-    """Keep the random numbers of a site private inside a `with` block. number: that of the script among those of its command."""
+    """Keep the random numbers of a site private inside a `with` block. `number` is the script's index among those of its command."""
 
     @cache
     def secret() -> str:
@@ -60,7 +60,12 @@ def private_randomness(request: ClusterRequest, number: int, *, is_whole_process
 
 
 class SiteRandom:
-    """seed: the same at all sites. secret: returns the site's own seed; None: the whole setup draws from the common one."""
+    """Switches the global generators between the shared seed, the site's secret seed and fresh entropy.
+
+    Args:
+        seed: The seed that all sites share.
+        secret: Returns the site's own seed. If None, the entire setup uses the shared seed.
+    """
 
     def __init__(self, generators: GlobalGenerators, seed: int, secret: Callable[[], str] | None) -> None:
         self._generators, self._seed, self._secret = generators, seed, secret
@@ -113,8 +118,10 @@ class SiteRandom:
     # the setup
 
     def _next_setup_key(self) -> None:
-        """The script may draw weights outside of constructors. They are sent and reveal the state of their generator, so the state changes
-        after each module and each optimizer."""
+        """Reseed the setup's generators after each module and optimizer.
+
+        The script may draw weights outside constructors. These are sent to other sites, and reveal the state of their generator.
+        """
         if self._secret is not None and not self._is_training and self._constructor is None:
             self._generators.use_key(f"{self._secret()} setup {self._count('setup')}", REPEATABLE)
 

@@ -112,7 +112,9 @@ class CatchUp:
     def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.
 
-        ends_step: whether the script is still inside `optimizer.step()`. Otherwise its schedulers have made their step too."""
+        Args:
+            ends_step: Whether the script is still inside `optimizer.step()`. Otherwise its schedulers have stepped too.
+        """
         return {
             "groups": self._gradients.state(),
             "steps": num_sums,
@@ -163,7 +165,7 @@ class CatchUp:
         if self._target > num_sums:
             # Many scripts fail on one sample, because of `squeeze()`. A peer that joins late gets such a shard anyway.
             self._batches.skip_to(state["data"], num_samples=2 if is_checkpoint else 1)
-            with suppress(StateError):  # the script may create further optimizers before that step
+            with suppress(StateError):  # the script may create additional optimizers before that step
                 self._gradients.restore_weights(state["groups"])
             self.metrics.replay(state["metrics"])
 
@@ -185,14 +187,14 @@ class CatchUp:
         return is_due
 
     def skip_sum(self, number: int, *, is_last: bool) -> None:
-        """Load the state if it ends with this all-reduce. is_last: whether no other one follows before the optimizers make their steps."""
+        """Load the state if it ends with this all-reduce. `is_last` is whether this is the last one before the optimizers step."""
         if number == self._target and self._state["ends_step"]:
             self._load(has_arrived=True)
         elif number > self._target and is_last:
             self._load(has_arrived=False)
 
     def _load(self, *, has_arrived: bool) -> None:
-        """has_arrived: whether the script is exactly where the state was saved. Raises ClusterError."""
+        """Load the pending state. `has_arrived` is whether the script is exactly where it was saved. Raises ClusterError."""
         state, batches = self._state, self._batches
         self._end_skip()
         if self._skipped and self.is_aligned:

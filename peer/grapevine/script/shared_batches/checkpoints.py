@@ -17,7 +17,11 @@ from grapevine.script.step_gradients.hooks import Gradients
 
 
 class CheckpointSender:
-    """Sends states with the names that `grapevine export` needs. sources: returns the digest of each file of the script."""
+    """Sends states with the names that `grapevine export` needs.
+
+    Args:
+        sources: Returns the digest of each of the script's files.
+    """
 
     def __init__(
         self, daemon: DaemonConnection, gradients: Gradients, sources: Callable[[], Mapping[str, str]]

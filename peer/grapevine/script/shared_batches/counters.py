@@ -24,7 +24,7 @@ class SavedCounters(TypedDict):
     Attributes:
         statement: Identifies the statement that the script was running.
         values: The numbers and the lists of floats, by their paths.
-        host_specific: The paths of those that may be a time stamp or the size of the present batch.
+        host_specific: The paths of those that may be a time stamp or the size of the current batch.
     """
 
     statement: str
@@ -47,7 +47,7 @@ class Counters:
             self._changed_values(numbers, MAX_FLOATS)
 
     def save(self, max_floats: int = MAX_FLOATS) -> SavedCounters:
-        """Return the present counters. Lists with more than `max_floats` elements are left out."""
+        """Return the current counters. Lists with more than `max_floats` elements are left out."""
         with user_numbers() as numbers:
             values = self._changed_values(numbers, max_floats)
         host_specific = [path for path in values if self._is_host_specific(numbers, path)]

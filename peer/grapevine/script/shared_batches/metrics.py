@@ -42,8 +42,8 @@ class _Log:
     """A gzip stream with one line for each step that has reads.
 
     Attributes:
-        own: The values that the script has got in this step, by the keys of their lines.
-        saved: The values that the run has got in this step.
+        own: The values that the script received in this step, by the keys of their lines.
+        saved: The values that the run received in this step.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """A training loop as a rank of synchronous data parallelism.
 
-All machines run the same loop. Each one computes a shard of every batch (script/loader/batches.py). The gradients are all-reduced before
-their first use (script/step_gradients/hooks.py), so all machines make the same optimizer steps. A machine that joins late copies the model
+All peers run the same loop. Each one computes a shard of every batch (script/loader/batches.py). The gradients are all-reduced before
+their first use (script/step_gradients/hooks.py), so all peers take the same optimizer steps. A peer that joins late copies the model
 and the optimizer, and skips the steps that it has missed (catch_up.py).
 
 The daemon is another process (launch/sessions/loop_daemon.py), so the process of the loop imports no network library.
@@ -59,12 +59,12 @@ from grapevine.system.torch_internals import BatchNorm
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 
-#: If fewer than `min_peers` machines are connected after this many seconds, a line informs the user.
+#: Grapevine prints a message if fewer than `min_peers` peers are connected after this many seconds.
 PATIENT_SECONDS: Final = 1.0
-#: After the end of the training, frameworks still use the batches that they have received in advance. A loop that makes more steps than
+#: After the end of the training, frameworks still use the batches that they have received in advance. A loop that takes more steps than
 #: this does not end with its data.
 MAX_LATE: Final = 5
-#: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones. One with
+#: A loop that does not use a DataLoader joins at this step of an optimizer, or after this many steps of different ones. One with
 #: a DataLoader does so a step later, if the loader has not joined before.
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
@@ -73,11 +73,12 @@ REPORT_SECONDS: Final = 0.25
 
 
 class SplitLoop:
-    """The steps of a training loop with its cluster. If the connection is lost, the loop continues alone.
+    """Runs a training loop with loader sharding. If the connection is lost, the loop continues alone.
 
     Attributes:
-    pace: the measured speed of the steps.
-    num_cores: how many threads this process may use while all others on this computer rest. 0: don't change their number."""
+        pace: The measured throughput.
+        num_cores: The number of threads that this process may use while the other peers on this host are idle. 0 leaves it unchanged.
+    """
 
     def __init__(
         self,
@@ -88,8 +89,13 @@ class SplitLoop:
         seed: int | None = None,
         ratio: float = 0.0,
     ) -> None:
-        """whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits until the daemon has
-        joined the cluster; otherwise the first step does. ratio: of `--compress`, or 0. Raises ClusterError."""
+        """Set up batch sharding and the gradient hooks. Raises ClusterError.
+
+        Args:
+            whole_batches: Whether this peer computes full batches.
+            seed: The cluster's seed. If it is unknown, this waits until the daemon has joined the cluster; otherwise the first step waits.
+            ratio: The compression ratio of `--compress`, or 0.
+        """
         self._num_steps = 0
         self._ratio, daemon.cure = ratio, cure_for(ratio)
         self.pace = Pace(is_whole=whole_batches, cure=daemon.cure)
@@ -105,14 +111,14 @@ class SplitLoop:
         self._kind, self._num_elements, self._first_steps = "", 0, Counter[str]()
         self._is_stale = False  # whether the gradients of this step belong to the model before a copy
         self._num_threads = torch.get_num_threads()
-        self._whole_seconds = 0.0  # the duration of the last step that this machine has made before it joined
+        self._whole_seconds = 0.0  # the duration of the last step that this peer has made before it joined
         self._last_sum_at = 0.0
-        self._alone_until = 0.0  # the loop makes steps without the daemon until this time
+        self._alone_until = 0.0  # the loop takes steps without the daemon until this time
         self._alone = Alone()
         self._report_at = 0.0  # while it skips steps
         self._num_late = 0
         self._thread: int | None = None  # the one that trains
-        self._is_silent = whole_batches  # or if it has printed why batches can't be shared
+        self._is_silent = whole_batches  # also set after the warning that batches can't be sharded
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
         self._computes_since = time.monotonic()
@@ -134,7 +140,11 @@ class SplitLoop:
         self.catch_up = CatchUp(self.gradients, self.batches)
 
     def use_checkpoints(self, request: ClusterRequest, sources: Callable[[], Mapping[str, str]] | None) -> None:
-        """Prepare for `--checkpoint`. sources: returns the digests of the script's files; None if another local process saves."""
+        """Prepare for `--checkpoint`.
+
+        Args:
+            sources: Returns the digests of the script's files. None if another local process saves the checkpoints.
+        """
         assert request.checkpoint is not None
         self.catch_up.accepts_changes = request.resumes_changed
         self.catch_up.expects_checkpoint = bool(files_in(Path(request.checkpoint)))
@@ -142,7 +152,7 @@ class SplitLoop:
             self._checkpoints = CheckpointSender(self._daemon, self.gradients, sources)
 
     def activate(self) -> None:
-        """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
+        """Start sharding batches and all-reducing gradients. Models, optimizers and loaders may already exist."""
         if instances_of(BatchNorm):
             self.batches.min_samples = 2
         if (scope := join_scope()) is not None:  # so that older tensors stay out of the state
@@ -159,8 +169,12 @@ class SplitLoop:
     # for the user
 
     def step(self, samples: int = 1, loss: float | None = None) -> None:
-        """Report the last step of the optimizer. samples: the number of its samples, if the loop uses no DataLoader. loss: their mean loss,
-        which is only displayed."""
+        """Report the last optimizer step.
+
+        Args:
+            samples: Its number of samples, if the loop uses no DataLoader.
+            loss: Their mean loss, which is only displayed.
+        """
         self._samples, self._loss = float(samples), None if loss is None else float(loss)
 
     @property
@@ -170,7 +184,7 @@ class SplitLoop:
 
     @property
     def peer(self) -> int:
-        """The number of this machine in the cluster."""
+        """This peer's id."""
         return self._daemon.join().peer
 
     @property
@@ -184,12 +198,12 @@ class SplitLoop:
 
     @property
     def has_trained(self) -> bool:
-        """Whether the loop has made a step."""
+        """Whether the loop has taken a step."""
         return self._num_sums > 0
 
     @property
     def gain(self) -> float:
-        """How many times as fast as the fastest machine alone the cluster is."""
+        """The cluster's speedup over its fastest peer alone."""
         return self.pace.gain
 
     @property
@@ -198,7 +212,7 @@ class SplitLoop:
         return self.catch_up.failure(self._num_sums)
 
     def summary(self) -> list[str]:
-        """Return sentences about the steps, the gain and the loss. There are none if the loop has made no step."""
+        """Return the summary messages about steps, speedup and loss. There are none if the loop ran no step."""
         if not self.pace.num_steps:
             return []
         sentences = list(self.pace.summary())
@@ -209,8 +223,13 @@ class SplitLoop:
         return sentences
 
     def close(self, *, is_complete: bool = True) -> None:
-        """Leave the cluster. Further calls have no effect. is_complete: whether the loop has ended normally. Machines that still make
-        steps continue. If there are none, the resting machines get the final model."""
+        """Leave the cluster. Repeated calls have no effect.
+
+        Peers that are still training continue. If there are none, the idle peers receive the final model.
+
+        Args:
+            is_complete: Whether the loop ended normally.
+        """
         if os.getpid() != self._pid:
             return
         self._patches.close()
@@ -320,9 +339,11 @@ class SplitLoop:
         self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
 
     def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
-        """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
+        """Replace the vector by the weighted mean of those of all peers. Return None if this peer is alone.
 
-        computed: how many seconds this machine has computed since the last exchange."""
+        Args:
+            computed: How many seconds this peer has computed since the last exchange.
+        """
         if not self.is_connected:
             return None
         contribution = contribution._replace(
@@ -342,23 +363,26 @@ class SplitLoop:
         return total
 
     def _add_alone(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
-        """Return whether the gradient of this step stays on this machine. If so, count this step."""
+        """Return whether the gradient of this step stays on this peer. If so, count this step."""
         is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
         if is_alone:
             self._num_sums += 1
             self.catch_up.count(self._num_sums)
         if is_alone and not self.gradients.is_in_step:
-            # A machine that has left can have parts of batches that were fetched in advance.
+            # A peer that left may still have been assigned shards of prefetched batches.
             self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
             self.pace.add(0.0, weight, weight, size=self.batches.num_whole)
         return is_alone
 
     def _step_alone(self, weight: float, kind: Callable[[], str] | None) -> bool:
-        """Count a step while no other machine takes part. Return False if the loop must skip it. kind: None if further sums follow
-        before the step.
+        """Count a step while no other peer participates. Return False if the loop must skip it.
 
-        The loop reports a step to the daemon from time to time, so that machines can join after it. This needs no gradient: after a
-        step without the daemon, no other machine has the same model, so none can add to it."""
+        The loop occasionally reports a step to the daemon, so that peers can join after it. This needs no gradient: after a step without
+        the daemon, no other peer has the same model, so none can contribute.
+
+        Args:
+            kind: Identifies the gradient. None if more all-reduces follow before the step.
+        """
         now = time.monotonic()
         if now < self._alone_until or not self._alone.num_steps or kind is None:
             self._count_alone(weight, now)
@@ -392,7 +416,7 @@ class SplitLoop:
         return samples if self._samples is None or self.batches.problem is None else self._samples
 
     def _wait_for_sum(self) -> Sum | None:
-        """Return the sum of a step, or None if the connection is lost."""
+        """Return the result of a step's all-reduce, or None if the connection is lost."""
         while (message := self._daemon.receive()) is not None:
             match message:
                 case Project() if self.gradients.factors is not None:
@@ -409,7 +433,7 @@ class SplitLoop:
         return None
 
     def _end(self, has_model: bool) -> None:
-        """Handle that the training is complete for all machines."""
+        """Handle that the training is complete for all peers."""
         self._has_ended = True
         if not has_model:
             self.gradients.whole_loss = ()
@@ -443,14 +467,14 @@ class SplitLoop:
                     torch.set_num_threads(after)
 
     def _report_problem(self) -> None:
-        """Print once why the machines can't share the batches, if there are other machines."""
+        """Print once why the batches can't be sharded, if there are other peers."""
         if self._is_silent or not self.num_others or (problem := self.batches.problem) is None:
             return
         self._is_silent = True
         print_notice(f"{problem}. Until then, each peer computes full batches, so the steps are no faster")
 
     def _refuse(self, sentence: str) -> None:
-        """Continue without the cluster, because the gradients of this script can't be added up."""
+        """Continue without the cluster, because the gradients of this script can't be all-reduced."""
         self._has_begun, self.catch_up.expects_checkpoint = True, False
         self._daemon.lose(sentence)
 
@@ -476,7 +500,7 @@ class SplitLoop:
             self._daemon.export(trained, self._num_run_steps)
 
     def _state(self, *, ends_step: bool) -> dict[str, Any]:
-        """Return what another machine needs to continue the training. Raises StateError."""
+        """Return what another peer needs to continue the training. Raises StateError."""
         return self.catch_up.state(self._num_sums, ends_step=ends_step) | {
             "counts": [self._num_run_steps, self.pace.num_missing]
         }
@@ -487,14 +511,14 @@ class SplitLoop:
         return self._state(ends_step=True)
 
     def _digest(self) -> int | None:
-        """Return a number that identifies the state of the loop. Return None if no other machine could have the same state now."""
+        """Return a number that identifies the state of the loop. Return None if no other peer could have the same state now."""
         if self.num_others or self._min_peers > 1:
             with suppress(StateError, BadSnapshot):
                 return int.from_bytes(digest_tree([self.gradients.state(), self._num_sums])[:6])
         return None
 
     def _save(self, *, ends_step: bool = False) -> None:
-        """Write the state of the loop to a file, because another machine needs it."""
+        """Write the state of the loop to a file, because another peer needs it."""
         self._must_save = False
         try:
             packed = pack_tree(self._state(ends_step=ends_step))
@@ -541,12 +565,12 @@ class SplitLoop:
     # joining
 
     def _begin(self) -> None:
-        """Begin to make steps with the other machines. Continue with their state if they train already."""
+        """Begin to take steps with the other peers. Continue with their state if they train already."""
         if self._has_begun or not self.is_connected:
             return
         self._has_begun, self.catch_up.expects_checkpoint = True, False
         self._daemon.join()
-        size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
+        size = self._num_elements if self.batches.problem is None else 0  # full batches of its own always help
         self._daemon.send(Ready(self._kind, self._whole_seconds, self._digest(), size))
         if self.num_others + 1 < self._min_peers and not self._daemon.has_message(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} peers are connected, for at most two minutes")

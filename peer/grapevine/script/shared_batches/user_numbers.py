@@ -131,7 +131,7 @@ def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
         is_function = frame.f_code.co_flags & CO_OPTIMIZED
         names = frame.f_locals if is_function else frame.f_globals
         if is_function and sys.version_info < (3, 13):
-            # The frame, `names` and the argument refer to the dict. A further reference comes from the script's `locals()`.
+            # The frame, `names` and the argument refer to the dict. Another reference comes from the script's `locals()`.
             snapshots.append((frame, sys.getrefcount(names) > 3))
         frames[frame] = names
     try:

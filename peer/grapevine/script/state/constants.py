@@ -1,6 +1,6 @@
 """Finds the large tensors that the training does not change, such as frozen weights and the scales of quantized layers.
 
-All machines have them already, so a copied state contains only a few of their values, to compare. `requires_grad` does not show which
+All peers have them already, so a copied state contains only a few of their values, to compare. `requires_grad` does not show which
 tensors these are: a frozen weight may have been trained before, or follow a trained one. So checksums compare each tensor with what it was
 at the first step."""
 
@@ -24,11 +24,11 @@ from grapevine.system.torch_internals import (
     own_parameters,
 )
 
-#: Smaller tensors always travel.
+#: Smaller tensors are always sent.
 MIN_BYTES: Final = 1 << 14
-#: A checksum adds rows of so many elements, and so many rows at a time, which limits its memory.
+#: A checksum sums rows of ROW elements, NUM_ROWS at a time, which bounds its memory.
 ROW, NUM_ROWS = 1021, 4096
-#: So many values stand for a constant tensor. Machines may have them in different types, so they may differ by this fraction.
+#: The number of values sampled from a constant tensor, and their relative tolerance, because peers may use different dtypes.
 NUM_SAMPLES: Final = 16
 TOLERANCE: Final = 0.02
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -72,7 +72,7 @@ def _flat(tensor: Tensor) -> Tensor:
 
 
 def record_constants() -> None:
-    """Record the frozen parameters and the buffers of all modules. Call this at the first step, if all machines have built the same
+    """Record the frozen parameters and the buffers of all modules. Call this at the first step, if all peers have built the same
     modules."""
     forget_constants()
     for module in all_modules():
@@ -86,7 +86,7 @@ def forget_constants() -> None:
 
 
 def save(tensor: Tensor) -> Saved:
-    """Return what a state contains for this tensor. It is no copy."""
+    """Return this tensor's entry in a state, without copying it."""
     first = _checksums.get(tensor)  # type: ignore[no-untyped-call]
     if first is not None and not tensor.requires_grad and is_large(tensor) and int(first) == int(checksum(tensor)):
         return _samples(tensor)
@@ -94,7 +94,7 @@ def save(tensor: Tensor) -> Saved:
 
 
 def check_constant(tensor: Tensor, samples: Sequence[float]) -> None:
-    """Raise StateError unless a tensor has the samples of another machine's constant one."""
+    """Raise StateError unless a tensor has the samples of another peer's constant one."""
     own = _samples(tensor)
     if len(own) != len(samples) or math.dist(own, samples) > TOLERANCE * math.hypot(*samples):
         raise StateError(

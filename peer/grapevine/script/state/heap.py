@@ -37,7 +37,7 @@ def all_modules() -> list[nn.Module]:
 
 
 def outermost_modules(*, with_lazy: bool = False) -> list[nn.Module]:
-    """Return the modules that are in no other one. with_lazy: also those with a parameter that has no shape yet."""
+    """Return the modules that have no parent. `with_lazy` includes those with uninitialized parameters."""
     modules = all_modules()
     children = {id(child) for module in modules for child in own_children(module).values()}
     roots = [module for module in modules if id(module) not in children]

@@ -17,7 +17,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from grapevine.script.state.scope import select
 from grapevine.system.torch_internals import non_persistent_buffers, own_buffers
 
-#: A network that is larger than the trained model by this factor is no version of it.
+#: A network that is larger than the trained model by this factor is not considered a version of it.
 MAX_UNTRAINED: Final = 2.0
 
 
@@ -34,21 +34,25 @@ class Buffer(NamedTuple):
 
 
 class ModelBuffers:
-    """Assigns each saved buffer to one parameter that an optimizer trains. It then travels with the gradient of this parameter.
+    """Assigns each persistent buffer to a trained parameter, with whose gradient it is then sent.
 
-    An optimizer does not know its modules. So the garbage collector lists all modules of the process, once for each new model. A hook in
-    `nn.Module` would miss copied and loaded models, and it would cost time in each forward pass.
+    An optimizer has no reference to its modules, so they are found through the garbage collector, once for each new model. A hook in
+    `nn.Module` would miss copied and loaded models, and would slow down every forward pass.
 
-    changing: as in `MeanBuffers`."""
+    Attributes:
+        changing: The large buffers that were seen to change, and are therefore sent.
+    """
 
     def __init__(self) -> None:
         self.changing: set[Buffer] = set()
         self._found = WeakTensorKeyDictionary()
 
     def of(self, parameters: Iterable[Tensor], trained: Iterable[Tensor]) -> list[Buffer]:
-        """Return the buffers that belong to these parameters, in the same order on all machines.
+        """Return the buffers that belong to these parameters, in the same order on all peers.
 
-        trained: the parameters of all optimizers."""
+        Args:
+            trained: The parameters of all optimizers.
+        """
         parameters = list(parameters)
         if any(parameter not in self._found for parameter in parameters):
             self._search([*trained, *parameters])
@@ -70,13 +74,15 @@ def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
     """Return the weights that no optimizer trains, but that the script may change in each step: a mean of earlier weights, or a target
     network. If they are much larger than the model, such as a pretrained network, the list has only the copies of the model.
 
-    trained: the parameters of all optimizers."""
+    Args:
+        trained: The parameters of all optimizers.
+    """
     trained = list(trained)
     ids = {id(parameter) for parameter in trained}
     found: dict[int, Tensor] = {}
     of_copies: set[int] = set()
     limit, shapes = MAX_UNTRAINED * sum(map(Tensor.numel, trained)), _shapes(trained)
-    gc.collect()  # then the modules are in the same order on all machines
+    gc.collect()  # then the modules are in the same order on all peers
     models, includes = select(trained, with_lazy=True)
     for root in models:
         parameters: dict[int, Tensor] = {id(parameter): parameter for parameter in root.parameters()}
@@ -106,7 +112,7 @@ def models_of(parameters: Iterable[Tensor]) -> list[nn.Module]:
 
 
 def _roots(models: Iterable[nn.Module], order: dict[int, int]) -> list[nn.Module]:
-    """Return the models that contain trained parameters. order: the number of each parameter by its id."""
+    """Return the models that contain trained parameters. `order` maps each parameter's id to its index."""
     roots = []
     for module in models:
         numbers = [order[id(parameter)] for parameter in module.parameters() if id(parameter) in order]

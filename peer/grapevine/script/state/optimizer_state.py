@@ -1,4 +1,4 @@
-"""The state of an optimizer and of its schedulers as plain values and tensors, which another machine can load."""
+"""The state of an optimizer and of its schedulers as plain values and tensors, which another peer can load."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from grapevine.script.state.heap import instances_of
 from grapevine.script.state.step_settings import numbers, replace
 from grapevine.system.torch_internals import INNER_SCHEDULERS, is_traceable_wrapper_subclass
 
-#: Marks the attributes of an object in the state of an optimizer, such as the projection of GaLore or a tensor with 8 bits for each value.
+#: Marks the attributes of an object in an optimizer's state, such as GaLore's projector or an 8-bit quantized tensor.
 OBJECT: Final = "__object__"
 
 
@@ -28,7 +28,7 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 
 
 def schedulers_of(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
-    """Return the learning-rate schedulers of these optimizers, in the same order on all machines."""
+    """Return the learning-rate schedulers of these optimizers, in the same order on all peers."""
     found = instances_of(LRScheduler)
     inner = {id(child): number for each in found for number, child in enumerate(getattr(each, INNER_SCHEDULERS, ()))}
     found.sort(key=lambda each: (inner.get(id(each), -1), type(each).__name__))
@@ -88,7 +88,9 @@ def restore_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
 def _load(value: Any, old: Any, parameter: Tensor, on_device: bool) -> Any:
     """Return a value of an optimizer's state. If there is an old tensor, it gets the new content. Otherwise the result is a new tensor.
 
-    on_device: whether counts of steps are on the device of the parameter, as fused optimizers need them."""
+    Args:
+        on_device: Whether counts of steps are on the device of the parameter, as fused optimizers need them.
+    """
     if isinstance(value, list):
         return [_load(item, None, parameter, on_device) for item in value]
     if isinstance(value, dict) and OBJECT in value:
@@ -112,7 +114,7 @@ def _load(value: Any, old: Any, parameter: Tensor, on_device: bool) -> Any:
 
 
 def _plain(value: Any, name: str) -> Any:
-    """Return a value of an optimizer's state with plain lists, dictionaries and tensors. name: that of the optimizer."""
+    """Convert a value in the state of the optimizer `name` to plain lists, dictionaries and tensors."""
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
         return {key: _plain(item, name) for key, item in value.items()}
     if isinstance(value, (list, tuple)):

@@ -21,7 +21,7 @@ from grapevine.system.torch_internals import LoaderIterator, script_operators
 METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
 #: These are methods, and also functions of torch.
 FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
-#: Other results are no values, such as the symbols of a tracer.
+#: Results of other types, such as a tracer's symbols, are not concrete values.
 PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
 
 
@@ -58,7 +58,7 @@ def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
         return new
 
     def unseen(load: Method) -> Method:
-        """The reads of a data set are many, and are never logged."""
+        """The reads of a dataset are many, and are never logged."""
 
         def new(iterator: Any) -> Any:
             nonlocal is_busy

@@ -49,7 +49,7 @@ def join_scope() -> JoinScope | None:
 
 
 def select(trained: Iterable[Tensor], *, with_lazy: bool = False, with_followers: bool = False) -> Selection:
-    """Return what belongs to the training of these parameters. with_lazy: also models with a parameter that has no shape yet."""
+    """Return what belongs to the training of these parameters. `with_lazy` includes models with uninitialized parameters."""
     if _current is None:
         return Selection(outermost_modules(with_lazy=with_lazy), lambda _: True)
     models, includes = _current.select(trained, with_followers=with_followers)
@@ -60,7 +60,7 @@ class JoinScope:
     """Tracks what belongs to the training in a `grapevine.join` block. It keeps only the passed models alive.
 
     Attributes:
-        has_grown: Whether further weights have entered the training, which earlier states lack. The reader resets it.
+        has_grown: Whether additional weights have entered the training, which earlier states lack. The reader resets it.
     """
 
     def __init__(self, models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> None:
@@ -73,7 +73,7 @@ class JoinScope:
             _weak_map()
         )  # for each borrowed tensor, its own values, the baseline of the received ones, and its group
         self._num_calls = _weak_map()  # of each module, until it is shared
-        self._shared = _weak_map()  # the modules whose calls are shared
+        self._shared = _weak_map()  # the modules whose forward passes may be sharded
         self._new_modules = _weak_map()
         self._weights = weakref.WeakValueDictionary[int, Tensor]()  # of all modules, by the address of their storage
         self._initial = set[int | None]()  # the checksums of the trained models before the first step
@@ -90,7 +90,7 @@ class JoinScope:
 
     @contextmanager
     def tracking_followers(self) -> Iterator[None]:
-        """Notice followers inside a `with` block. A peer that catches up needs them, because it updates them from wrong weights."""
+        """Notice followers inside a `with` block. A peer that catches up needs them, because it updates them from stale weights."""
         self._record_modules(all_modules(), are_older=True)
         self.record_tensors()
         try:
@@ -144,10 +144,10 @@ class JoinScope:
         inner = {id(each) for model in models for each in model.modules() if each is not model}
         return Selection([each for each in models if id(each) not in inner], lambda tensor: id(tensor) in members)
 
-    # calls
+    # forward passes
 
     def shares_call(self, module: nn.Module) -> bool:
-        """Count a call, and return whether all parameters of its module belong to the training."""
+        """Count a forward pass, and return whether all parameters of its module belong to the training."""
         if module in self._shared:
             return True
         self._num_calls[module] = count = self._num_calls.get(module, 0) + 1
@@ -228,12 +228,12 @@ class JoinScope:
         if before is None or not _is_dense(tensor):
             return False
         now = _baseline(tensor, with_checksum=before.checksum is not None)
-        if now.dtype != before.dtype:  # `half()` is no update
+        if now.dtype != before.dtype:  # `half()` does not count as an update
             self._baselines[tensor] = before = now._replace(version=before.version)
         return now != before
 
     def _followers(self, modules: Iterable[nn.Module]) -> Iterator[Tensor]:
-        """Yield the weights that are copied or updated. A mere call can change buffers, so they count only without parameters."""
+        """Yield the weights that are copied or updated. A forward pass can change buffers, so they count only without parameters."""
         self._record_new_modules()
         trained = {id(each): each for each in self._trained() if _is_dense(each)}
         shapes = {each.shape for each in trained.values()}
@@ -270,7 +270,7 @@ class JoinScope:
             self._record_modules(modules, are_older=False)
 
     def _record_modules(self, modules: Sequence[nn.Module], *, are_older: bool) -> None:
-        """Record the weights of modules, and find the copies among them. are_older: whether they are older than the block."""
+        """Record the weights of modules, and find the copies among them. `are_older` is whether they predate the block."""
         for each in (each for module in modules for each in _tensors(module)):
             if _is_dense(each):
                 self._weights[_address(each)] = each

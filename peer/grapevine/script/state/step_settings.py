@@ -1,4 +1,4 @@
-"""The settings of an optimizer, such as its learning rate. All machines must use the same ones for a step."""
+"""The settings of an optimizer, such as its learning rate. All peers must use the same ones for a step."""
 
 from __future__ import annotations
 
@@ -36,7 +36,11 @@ class StepSettings:
         return self._text
 
     def apply(self, groups: list[Group], text: str) -> None:
-        """Use the settings of the cluster until `restore` is called. text: from `read` on one of the machines; "": keep the own ones."""
+        """Use the cluster's settings until `restore` is called.
+
+        Args:
+            text: The result of `read` on one of the peers. An empty string keeps the local settings.
+        """
         if text in ("", self._text):
             return
         if (changes := _differences(groups, text)) is not None:
@@ -54,7 +58,7 @@ class StepSettings:
 
 
 def _differences(groups: list[Group], text: str) -> list[tuple[Group, str, Any]] | None:
-    """Return the group, the name and the value of each setting that differs in a text; None: it is invalid."""
+    """Return (group, name, value) for each setting that differs in a JSON text, or None if the text is invalid."""
     try:
         found = [
             (group, name, values[name])
@@ -102,7 +106,7 @@ def replace(group: Group, name: str, value: Any) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """Return a setting as JSON can store it, or None if it is no number."""
+    """Return a setting in a form that JSON can store, or None if it is not numeric."""
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         return value
     if isinstance(value, Tensor) and value.numel() == 1:

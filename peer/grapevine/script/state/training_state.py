@@ -1,4 +1,4 @@
-"""The state of a training, which a machine that joins late copies from another one."""
+"""The state of a training, which a peer that joins late copies from another one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from grapevine.script.state.scope import join_scope
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]
 
-#: A loop can make so many more steps than the machine whose schedule it has copied. OneCycleLR refuses steps after its last one.
+#: A loop can take this many more steps than the peer whose schedule it has copied. OneCycleLR refuses steps after its last one.
 SPARE_STEPS: Final = 8
 
 
@@ -38,7 +38,9 @@ def read_state(
     """Return the state of these optimizers and their models. The tensors are not copied, and constant ones are left out
     (constants.py). Raises StateError.
 
-    is_whole: also return the other weights in this process (`untrained_weights`). Those passed to `grapevine.join` always count."""
+    Args:
+        is_whole: Also return the other weights in this process (`untrained_weights`). Those passed to `grapevine.join` always count.
+    """
     everything = _all_parameters(optimizers)
     return {
         "optimizers": [

@@ -26,9 +26,9 @@ from grapevine.script.state.scope import join_scope
 from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import CHILDREN, version_of
 
-#: A small tensor has at most so many bytes, and all together at most so many.
+#: The size limits for one small tensor, and for all of them together.
 SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 23
-#: The search follows so many references: of one object, and in total.
+#: The maximum number of references that the search follows from one object, and in total.
 MAX_ITEMS, MAX_REFERENCES = 20_000, 300_000
 _SKIPPED: Final = (str, int, float, type(None), type, ModuleType, FunctionType, Tensor, Optimizer, DataLoader, Dataset)
 _OF_MODULES: Final = vars(nn.Module()).keys() - {CHILDREN}

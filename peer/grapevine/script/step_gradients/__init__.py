@@ -1,3 +1,4 @@
-"""Takes the gradient of each optimizer step out of a script and puts a mean in its place, for shared batches and for gossip.
+"""Replaces the gradient of each optimizer step by the mean over the peers, for loader sharding and gossip.
 
-Begin to read at hooks.py."""
+Start reading at hooks.py.
+"""

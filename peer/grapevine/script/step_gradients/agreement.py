@@ -1,7 +1,7 @@
-"""Notices if the machines no longer train the same model, or no longer share the same batches.
+"""Detects when the peers' weights or batches diverge.
 
-Each gradient travels with two numbers, which identify the machine's batch and its weights. If all machines have the same ones, so has their
-mean.
+Each gradient is sent with two fingerprints, of the peer's batch and of its weights. If all peers agree, the all-reduced mean equals each
+peer's own values.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Final
 import torch
 from torch import Tensor
 
-#: How many numbers travel with each gradient.
+#: The number of fingerprints that are sent with each gradient.
 NUM_MARKS: Final = 2
-#: The numbers of two machines differ by less than this, as a fraction, if only rounding errors are different.
+#: The relative difference between fingerprints that is attributed to rounding errors.
 TOLERANCE: Final = 1e-3
-#: So many steps in a row must differ, because a machine that is late can have another batch for a moment.
+#: Warn only after this many consecutive mismatches, because a straggler can briefly be at a different batch.
 MAX_DIFFERENT: Final = 5
 #: What to print for each of the numbers.
 WARNINGS: Final = (
@@ -27,10 +27,12 @@ WARNINGS: Final = (
 
 
 class Agreement:
-    """Compares the batches and weights of this machine with the mean of all machines.
+    """Compares the batches and weights of this peer with the mean of all peers.
 
-    batch: returns a number from 0 to 1 that identifies the last batch; 0: unknown; NaN: no machine may compare its batch.
-    warn: gets each warning, at most once."""
+    Args:
+        batch: Returns a fingerprint of the last batch in [0, 1]. 0 means unknown, and NaN disables the comparison on all peers.
+        warn: Called with each warning, at most once.
+    """
 
     def __init__(self, batch: Callable[[], float], warn: Callable[[str], object]) -> None:
         self._batch = batch
@@ -39,17 +41,17 @@ class Agreement:
         self._num_different = [0] * NUM_MARKS
 
     def write(self, marks: Tensor, parameters: Sequence[Tensor]) -> None:
-        """Write the numbers of this machine before a sum. marks: [NUM_MARKS]. parameters: those whose gradients are added up."""
+        """Write this peer's fingerprints into `marks` [NUM_MARKS], before the gradients of `parameters` are all-reduced."""
         smallest = min(parameters, key=Tensor.numel).detach()
         self._own = [self._batch(), float(smallest.abs().sum(dtype=torch.float32))]
         for mark, own in zip(marks, self._own, strict=True):
             mark.fill_(own)
 
     def compare(self, marks: Tensor) -> None:
-        """Compare the numbers after a sum. marks: the means of all machines [NUM_MARKS]."""
+        """Compare this peer's fingerprints with their all-reduced means `marks` [NUM_MARKS]."""
         for number, (own, mean) in enumerate(zip(self._own, marks.tolist(), strict=True)):
             if self._num_different[number] == MAX_DIFFERENT:
-                continue  # the user has the warning
+                continue  # already warned
             is_different = own != 0 and abs(mean - own) > TOLERANCE * own
             self._num_different[number] = self._num_different[number] + 1 if is_different else 0
             if self._num_different[number] == MAX_DIFFERENT:

@@ -1,4 +1,4 @@
-"""`--compress` for a split loader. The codec (allreduce/low_rank.py) runs on the device, and the daemon all-reduces its two vectors."""
+"""PowerSGD for loader sharding. The codec (allreduce/low_rank.py) runs on the device, and the daemon all-reduces its two vectors."""
 
 from __future__ import annotations
 
@@ -13,10 +13,15 @@ from grapevine.allreduce.low_rank import LowRank
 
 
 class Factors:
-    """The factors of one optimizer's gradients. One step: `write`, `project` for each request of the daemon, and `read`.
+    """The low-rank factors of one optimizer's gradients.
 
-    vector: the first vector of this machine, room for the second one, and a 1. The daemon replaces them by both means and a 0, unless the
-    machine is alone. scratch: the first mean from the daemon, and the second vector of this machine."""
+    Each step calls `write`, then `project` for each request of the daemon, and then `read`.
+
+    Attributes:
+        vector: This peer's first factors, room for the second, and a 1. The daemon replaces them by both means and a 0, unless the peer is
+            alone.
+        scratch: The first mean from the daemon, and this peer's second factors.
+    """
 
     def __init__(self, shapes: Shapes, num_exact: int, ratio: float, adder: Adder) -> None:
         self._shapes, self._codec = shapes, LowRank((*shapes, (num_exact,)), ratio)
@@ -26,7 +31,13 @@ class Factors:
         self._projected: Tensor | None = None  # the first mean of the last request
 
     def write(self, gradient: Tensor, exact: Tensor, weight: float) -> None:
-        """gradient: flat, on the device. exact: the numbers that travel whole, on the host. weight: as in `Contribution`."""
+        """Compute the first factors.
+
+        Args:
+            gradient: The flat gradient, on the device.
+            exact: The values that are sent uncompressed, on the host.
+            weight: The gradient's weight in the mean, usually its number of samples.
+        """
         parts = gradient.split_with_sizes([*map(math.prod, self._shapes)])
         self._tensors = [*(part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)), exact]
         self._projected, self.vector[-1] = None, 1.0

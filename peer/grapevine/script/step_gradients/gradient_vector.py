@@ -18,30 +18,39 @@ from grapevine.script.step_gradients.factors import Factors
 from grapevine.script.step_gradients.mean_buffers import ROUNDING, MeanBuffers
 from grapevine.system.torch_internals import storage_id, storage_use_count
 
-#: The attribute of a gradient which shows that it is the mean of all machines.
+#: The attribute of a gradient which shows that it is the mean of all peers.
 IS_MEAN: Final = "_is_mean_of_machines"
-#: Gradients of at most so many bytes travel whole, also with `--compress`.
+#: Gradients up to this size are sent uncompressed, even with `--compress`.
 WHOLE_BYTES: Final = 1 << 17
 #: torch uses several threads only for more elements than this.
 PARALLEL: Final = 1 << 15
 
 
 class GradientVector:
-    """Contains the gradients of some parameters, then the float buffers of their modules, the numbers of `Agreement`, the density
-    (losses.py), and the loss.
+    """The flat all-reduce buffer of one optimizer.
 
-    After a sum, the `.grad` of a parameter is a part of this vector, so nothing is copied back. This is possible for contiguous float32
-    gradients in main memory. Others get a copy (script/devices/transfers.py).
+    It holds the gradients, the float buffers of their modules, the fingerprints of `Agreement`, the density (losses.py), and the loss.
+    After an all-reduce, contiguous float32 CPU gradients are views of it. Others are copied (script/devices/transfers.py).
 
-    kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements in `tail`, after the gradients.
-    marks: the elements for `Agreement`. real_shapes: of the gradients in the vector, where a complex number has two elements.
-    flat, flat_parts: all gradients, and each of them.
-    factors: with `--compress`, they travel instead. Then the vector has only the gradients, and is on their device."""
+    Attributes:
+        kind: Identifies the shapes of the parameters and buffers.
+        num_exact: The number of elements in `tail`, after the gradients.
+        marks: The elements for `Agreement`.
+        real_shapes: The shapes of the gradients, where a complex number has two elements.
+        flat: All gradients.
+        flat_parts: A view of each gradient.
+        factors: With `--compress`, the factors that are sent instead. The vector then holds only the gradients, on their device.
+    """
 
     def __init__(
         self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Adder, is_sparse: bool, ratio: float = 0.0
     ) -> None:
-        """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines. ratio: of `--compress`."""
+        """Lay out the vector.
+
+        Args:
+            is_sparse: Whether a parameter without a local gradient receives a sparse one.
+            ratio: The compression ratio of `--compress`, or 0.
+        """
         self.parameters = parameters
         self.shapes = [parameter.shape for parameter in parameters]
         self.real_shapes = tuple((*p.shape, 2) if p.is_complex() else (*p.shape,) for p in parameters)
@@ -54,15 +63,15 @@ class GradientVector:
         text = f"{[[*shape] for shape in self.shapes]} {buffers.size}"
         self.kind = hashlib.sha256(text.encode()).hexdigest()[:16]
         self._num_references: int | None = (
-            None  # of the memory, without those by gradients; unknown until the first sum
+            None  # of the memory, without those by gradients; unknown until the first all-reduce
         )
-        self._num_shared = 0  # how many gradients were in the vector before the last sum
+        self._num_shared = 0  # how many gradients were in the vector before the last all-reduce
         is_compressed = ratio and 4 * sum(self._sizes) > WHOLE_BYTES
         self.factors = Factors(self.real_shapes, self.num_exact, ratio, adder) if is_compressed else None
         self._allocate()
 
     def fits(self, parameters: Sequence[Tensor]) -> bool:
-        """Return whether the vector is for these parameters, and their shapes and the buffers that travel are still the same."""
+        """Return whether the vector is for these parameters, and their shapes and the buffers that are sent are still the same."""
         if self.buffers.is_outdated:
             return False
         return [*map(id, parameters)] == self._ids and [parameter.shape for parameter in parameters] == self.shapes
@@ -71,8 +80,8 @@ class GradientVector:
         """Copy the gradients into the vector, multiplied by `scale`. Return one bit for each parameter that has a gradient, and whether
         all gradients are finite.
 
-        The machines weight their vectors by samples. So gradient and loss are multiplied by the density, and `read` divides them by the
-        mean density of all machines."""
+        The peers weight their vectors by samples. So gradient and loss are multiplied by the density, and `read` divides them by the
+        mean density of all peers."""
         present, pairs = self._prepare()
         copy_to_host([*pairs, *self.buffers.outgoing()])
         if not density:  # a mean of no tokens is NaN
@@ -88,9 +97,10 @@ class GradientVector:
         return present, is_finite
 
     def read(self, present: int, is_finite: bool, scale: float) -> float:
-        """Give each parameter its part of the mean gradient, multiplied by `scale`. Return the mean loss.
+        """Assign the mean gradient, multiplied by `scale`, to the parameters. Return the mean loss.
 
-        If the gradient of any machine was not finite, all gradients become NaN. Then the script does the same as with a whole batch."""
+        If any peer's gradient was not finite, all gradients become NaN, so the script reacts as it would on the full batch.
+        """
         self._num_references = self._count_references() - self._num_shared
         density, loss = map(float, self.tail[-2:].tolist())
         density = density if density > 0 and abs(density - 1) > ROUNDING else 1.0
@@ -102,7 +112,7 @@ class GradientVector:
         for number, (parameter, part) in enumerate(zip(self.parameters, self._parts, strict=True)):
             if present >> number & 1:
                 pairs += self._set_gradient(number, parameter, part)
-            elif parameter.grad is not None:  # this step is skipped, so the gradient does not need another sum
+            elif parameter.grad is not None:  # this step is skipped, so the gradient does not need another all-reduce
                 setattr(parameter.grad, IS_MEAN, True)
         if is_finite and present and self.buffers.size:
             pairs += self.buffers.take_mean(self._exact)
@@ -110,20 +120,20 @@ class GradientVector:
         return loss / density
 
     def take_density(self) -> float:
-        """Undo the multiplication by the density, and return it. This is for an adder that weights the gradients itself."""
+        """Undo the multiplication by the density, and return it. This is for a reducer that weights the gradients itself."""
         if (density := float(self.tail[-2])) not in (0, 1):
             self.flat.div_(density)
             self.tail[-2:].div_(density)
         return density
 
     def mark(self) -> None:
-        """Treat the present gradients as the mean of all machines."""
+        """Treat the current gradients as the mean of all peers."""
         for parameter in self.parameters:
             if parameter.grad is not None:
                 setattr(parameter.grad, IS_MEAN, True)
 
     def has_other_gradients(self) -> bool:
-        """Return whether the script has replaced a gradient after the last sum."""
+        """Return whether the script has replaced a gradient after the last all-reduce."""
         return any(p.grad is not None and not hasattr(p.grad, IS_MEAN) for p in self.parameters)
 
     def _allocate(self) -> None:
@@ -148,8 +158,12 @@ class GradientVector:
         return storage_use_count(storage_id(self._storage))
 
     def _prepare(self) -> tuple[int, list[Pair]]:
-        """Fill the parts of missing gradients with zeros. Return one bit for each parameter that has a gradient, and the gradients that
-        are not yet in their part of the vector. They already are if a backward pass has added to the last mean."""
+        """Zero the slices of missing gradients.
+
+        Returns:
+            A bit mask of the parameters that have a gradient, and the gradients that must still be copied into the vector. A gradient is
+            already there if a backward pass accumulated into the last mean.
+        """
         missing, pairs = [], []
         present = self._num_shared = 0
         for number, parameter in enumerate(self.parameters):

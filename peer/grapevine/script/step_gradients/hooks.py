@@ -1,11 +1,10 @@
-"""Adds up the gradients of all machines in the process of an unmodified training script.
+"""Hooks that all-reduce the gradients of an unmodified training script.
 
-Each machine computes the gradient of its part of a batch. Before the script uses the gradients for the first time, they are replaced by the
-mean over all machines, weighted by samples. So clipping sees the gradient of the whole batch, and the script's own optimizer makes the same
-step on all machines.
+Each peer computes the gradient of its shard. Before the script first uses the gradients, they are replaced by the mean over all peers,
+weighted by samples. Clipping thus sees the gradient of the global batch, and the optimizer takes the same step on all peers.
 
-The first use is a function of torch that clips gradients, `GradScaler.unscale_`, `GradScaler.step`, or the step of the
-optimizer. Code of the script that reads `.grad` before that sees the gradient of its own part.
+The first use is one of torch's clipping functions, `GradScaler.unscale_`, `GradScaler.step`, or the optimizer step. Code that reads `.grad`
+earlier sees the local gradient.
 """
 
 from __future__ import annotations
@@ -46,20 +45,23 @@ Closure = Callable[[], Any]
 IN_BACKWARD: Final = ("Lomo", "AdaLomo")
 
 
-#: After so many steps of a new optimizer, the memory of an old one is free.
+#: After this many steps of a new optimizer, the memory of an old one is free.
 RECENT_STEPS: Final = 4
-#: So many optimizers can have their sums before the first of them makes its step.
+#: At most this many optimizers can all-reduce their gradients before the first of them steps.
 MAX_SUMMED: Final = 64
 
 
 class _Trained:
     """What `Gradients` stores for each optimizer.
 
-    number: how many optimizers the script has created before.
-    num_seen: the number of changed gradients at the time of the last sum, from `_Changes`.
-    is_by_hand: whether the script sets the gradients itself, so that no backward pass announces them.
-    is_summed: whether a sum has taken place since the last step. is_skipped: whether this machine must make no step, because its model
-    already contains this one. last: the optimizer with the last sum before the step of this one, if that is another one."""
+    Attributes:
+        number: The optimizer's index in order of creation.
+        num_seen: The count of `_Changes` at the last all-reduce.
+        is_by_hand: Whether the script assigns the gradients itself, so that no backward hook reports them.
+        is_summed: Whether the gradients were all-reduced since the last step.
+        is_skipped: Whether this peer must skip the step, because its model already includes it.
+        last: The last optimizer to all-reduce before this one's step, if that is a different one.
+    """
 
     def __init__(self, number: int, num_seen: int) -> None:
         self.number = number
@@ -76,7 +78,7 @@ class _Trained:
         self.handles: list[RemovableHandle] = []
 
     def prepare_step(self, optimizer: Optimizer) -> None:
-        """Use the settings that came with the last sum, until the step ends. If the step must be skipped, remove the gradients: all
+        """Use the settings that came with the last all-reduce, until the step ends. If the step must be skipped, remove the gradients: all
         optimizers leave parameters without a gradient unchanged. This is too late for GradScaler to notice, which needs gradients."""
         if self.is_skipped:
             self.hidden = [(each, each.grad) for each in _parameters(optimizer) if each.grad is not None]
@@ -89,8 +91,8 @@ class _Trained:
 class _Changes:
     """Counts how often backward passes have changed the gradient of a parameter.
 
-    One count for all optimizers is enough, and it is safer than one for each: a machine whose part of the batch does not use some model at
-    all must still take part in its sum."""
+    One count for all optimizers is enough, and it is safer than one for each: a peer whose shard of the batch does not use some model at
+    all must still take part in its all-reduce."""
 
     num = 0
 
@@ -99,25 +101,33 @@ class _Changes:
 
 
 class Gradients:
-    """Replaces the gradients of a script by the mean over all machines.
+    """Replaces the gradients of a script by the mean over all peers.
 
-    adder: the connection to the other machines. weight: returns the number of samples in the gradient; called once for each sum.
-    warn: as in `Losses`. copy_time: of the copies to and from the vectors.
-    keeps_own: called with the weight of each gradient, a function for its kind, and whether it is the last sum before the steps. Returns
-    whether the optimizer gets this gradient as it is, so that short steps stay short. Otherwise `adder` replaces it or skips the step.
-    on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
-    on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
-    sums. So the script must compute whole batches itself.
-    num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
-    num_copies: returns how many copies of samples the gradient contains in addition to `weight`.
+    Args:
+        adder: Performs the all-reduce.
+        weight: Returns the number of samples in the gradient. Called once for each all-reduce.
+        warn: Called once with a message if sharding can't reproduce the loss of the full batch.
+        keeps_own: Returns whether the optimizer gets its local gradient unchanged, which keeps short steps fast. Otherwise `adder` replaces
+            it or skips the step. It takes the gradient's weight, a function that returns its kind, and whether this is the last all-reduce
+            before the optimizers step.
+        on_step: Called with the optimizer after each step, except nested steps and those that GradScaler skips.
+        on_refusal: Called with a message when the script creates an optimizer whose gradients can't be all-reduced. All-reduces then stop,
+            so the script must compute full batches.
+        num_whole: Returns the global batch size of this step, or 0 if unknown.
+        num_copies: Returns the number of padding samples in the gradient, in addition to `weight`.
 
     Attributes:
-    is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
-    ratio: of `--compress`, or 0. factors: those of the present sum.
-    sums_buffers: whether float buffers travel with the gradients. summing: the optimizer of the last sum.
-    agreement: compares the machines in each sum; None: nobody does.
-    loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
-    whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches."""
+        copy_time: Times the copies to and from the vectors.
+        is_whole_process: Whether all models in this process belong to the training, so that a new peer also needs those without an
+            optimizer.
+        ratio: The compression ratio of `--compress`, or 0.
+        factors: The PowerSGD factors of the current all-reduce.
+        sums_buffers: Whether float buffers are all-reduced with the gradients.
+        summing: The optimizer of the last all-reduce.
+        agreement: Checks for divergence in each all-reduce, or None.
+        loss: The loss of the last global batch as estimated from this peer's shard, or None if unknown.
+        whole_loss: The loss of the last global batch, as several values with gradient accumulation.
+    """
 
     def __init__(
         self,
@@ -149,17 +159,17 @@ class Gradients:
         self._has_new = False  # whether the script has created optimizers since the last garbage collection
         self._changes = _Changes()
         self.losses = Losses(warn)
-        # What the last steps have trained, because another machine may need it after the script has dropped it.
+        # What the last steps have trained, because another peer may need it after the script has dropped it.
         self._recent: deque[tuple[Optimizer, list[object]]] = deque(maxlen=RECENT_STEPS)
         self._buffers = ModelBuffers()
-        self._summed: deque[_Trained] = deque(maxlen=MAX_SUMMED)  # those with a sum since all had made their steps
-        self._outermost: int | None = None  # the id of the optimizer that makes a step, if steps are nested
+        self._summed: deque[_Trained] = deque(maxlen=MAX_SUMMED)  # all-reduced since all optimizers last stepped
+        self._outermost: int | None = None  # the id of the optimizer that takes a step, if steps are nested
 
     @property
     def optimizers(self) -> list[Optimizer]:
         """All optimizers that the script still uses, in the order of their creation."""
         if self._has_new and len(self._trained) > 1:
-            # A new optimizer often replaces an old one, which exists until the next garbage collection. All machines need the same list.
+            # A new optimizer often replaces an old one, which exists until the next garbage collection. All peers need the same list.
             gc.collect()
             self._has_new = False
         return list(self._trained)
@@ -175,17 +185,17 @@ class Gradients:
 
     @property
     def is_in_step(self) -> bool:
-        """During a sum: whether another optimizer has had its sum, but not its step. Both sums then count as one step."""
+        """Whether another optimizer has all-reduced its gradients but not stepped yet. Both all-reduces then count as one step."""
         return len(self._summed) > 1
 
     @property
     def is_between_steps(self) -> bool:
-        """Whether each optimizer has made its step after its last sum."""
+        """Whether each optimizer has taken its step after its last all-reduce."""
         return not any(trained.is_summed and trained.may_step for trained in self._summed)
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Add up the gradients of all optimizers that are created in this `with` block, or that were registered before."""
+        """All-reduce the gradients of all optimizers that are created in this `with` block, or that were registered before."""
         with ExitStack() as hooks:
             hooks.callback(self._remove_hooks)
             hooks.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
@@ -203,7 +213,7 @@ class Gradients:
         self._find(optimizer)
 
     def state(self) -> TrainingState:
-        """Return everything that a machine needs to continue the training: parameters, buffers, the state and settings of all optimizers,
+        """Return everything that a peer needs to continue the training: parameters, buffers, the state and settings of all optimizers,
         and the scales of GradScaler. Call this between two steps, for instance in `on_step`.
 
         The tensors are those of the script, so the next step changes them. Raises StateError."""
@@ -211,7 +221,7 @@ class Gradients:
         return {**state, "is_trained": self._are_trained()}
 
     def vector_of(self, optimizer: Optimizer) -> GradientVector:
-        """Return the vector of an optimizer's last sum."""
+        """Return the vector of an optimizer's last all-reduce."""
         vector = self._trained[optimizer].vector
         assert vector is not None
         return vector
@@ -221,12 +231,12 @@ class Gradients:
         return any(each.is_enabled() for each in self._scalers)
 
     def find_opaque(self) -> str | None:
-        """Return the class name of an optimizer that must make its steps with local gradients under gossip, or None."""
+        """Return the class name of an optimizer that must take its steps with local gradients under gossip, or None."""
         return next((type(each).__name__ for each in self.optimizers if isinstance(each, LBFGS)), None)
 
     @property
     def is_opaque(self) -> bool:
-        """Whether the present step is one of such an optimizer."""
+        """Whether the current step is one of such an optimizer."""
         return isinstance(self.summing, LBFGS)
 
     def moments(self) -> TrainingState:
@@ -239,9 +249,11 @@ class Gradients:
                 restore_optimizer(each, {"settings": [], "states": moments.get(str(self._trained[each].number), [])})
 
     def restore(self, state: TrainingState, *, skips: bool = True) -> None:
-        """Load the state of another machine into the objects of the script. Raises StateError if the models or optimizers differ.
+        """Load the state of another peer into the objects of the script. Raises StateError if the models or optimizers differ.
 
-        skips: whether it contains the present step."""
+        Args:
+            skips: Whether it contains the current step.
+        """
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)
         if not skips:
             return
@@ -250,7 +262,7 @@ class Gradients:
             if own != wanted:
                 parameter.requires_grad_(wanted)
         self.whole_loss = ()
-        for trained in self._summed:  # the state contains the steps for which they have their sums
+        for trained in self._summed:  # the state already includes their pending steps
             trained.is_skipped = trained.is_summed
         for trained in self._trained.values():
             if trained.vector is not None:
@@ -291,7 +303,7 @@ class Gradients:
         return new
 
     def _summing_scaled(self, method: Method) -> Method:
-        """Return a new version of `GradScaler.unscale_` or `GradScaler.step` that adds up the gradients first."""
+        """Return a new version of `GradScaler.unscale_` or `GradScaler.step` that all-reduces the gradients first."""
 
         @wraps(method)
         def new(scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any) -> Any:
@@ -309,7 +321,7 @@ class Gradients:
             self._add_up_if_new(optimizer, self._trained[optimizer])
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Any:
-        """Add up the gradients before a step. If the step calls a closure, which runs the backward pass, do so after each call."""
+        """All-reduce the gradients before a step. If the step calls a closure, which runs the backward pass, do so after each call."""
         trained = self._find(optimizer)
         if self._outermost is None:
             self._outermost = id(optimizer)
@@ -324,7 +336,7 @@ class Gradients:
     def _summing_closure(self, optimizer: Optimizer, trained: _Trained, closure: Closure) -> Closure:
         def new() -> Any:
             loss = closure()
-            # LBFGS also needs the mean loss, even if the closure clips the gradients and has thereby added them up.
+            # LBFGS also needs the mean loss, even if clipping in the closure already all-reduced the gradients.
             is_needed = isinstance(optimizer, LBFGS)
             mean = self._add_up_if_new(optimizer, trained, loss=loss, is_step=True, is_needed=is_needed)
             trained.prepare_step(optimizer)
@@ -357,7 +369,7 @@ class Gradients:
                 other.last = last
             self._summed.clear()
 
-    # sums
+    # all-reduces
 
     def _find(self, optimizer: Optimizer) -> _Trained:
         """Return what is stored for an optimizer. Add it to the list if it is new."""
@@ -383,9 +395,13 @@ class Gradients:
         is_step: bool = False,
         is_needed: bool = False,
     ) -> Any:
-        """Add up the gradients if they have changed since the last sum. Return the loss, or its mean if there was a sum.
+        """All-reduce the gradients if they changed since the last all-reduce. Return the loss, averaged if an all-reduce ran.
 
-        scale: returns the scale of GradScaler. is_step: whether the step follows at once. is_needed: add up in any case."""
+        Args:
+            scale: Returns the GradScaler's loss scale.
+            is_step: Whether the optimizer step follows immediately.
+            is_needed: All-reduce even if nothing changed.
+        """
         is_by_backward, vector = trained.num_seen != self._changes.num, trained.vector
         # A step alone uses no vector, so it needs no search for parameters that have changed.
         if vector is None or not (is_step and is_by_backward and self.losses.is_idle):
@@ -395,7 +411,7 @@ class Gradients:
         if is_by_backward or is_needed or self._is_set_by_hand(trained, vector, is_step):
             trained.is_by_hand = not (is_by_backward or is_needed)
             trained.num_seen = self._changes.num
-            if trained in self._summed:  # an optimizer has made no step, for instance because of GradScaler
+            if trained in self._summed:  # an optimizer has taken no step, for instance because of GradScaler
                 self._summed.clear()
             trained.may_step = trained.has_stepped or not trained.is_summed
             self._summed.append(trained)
@@ -422,7 +438,7 @@ class Gradients:
         scale: Callable[[], float],
         loss: float | None,
     ) -> float | None:
-        """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown."""
+        """Replace the gradients and the last loss by their means over all peers. Return that loss, or None if unknown."""
         computed = weight and weight + self._num_copies()
         printed, (factor, density) = self.losses.take(computed, self._num_whole(), trained.number)
         if loss is None and printed:
@@ -450,7 +466,7 @@ class Gradients:
         trained.is_skipped = not total.weight
         if trained.is_skipped:
             vector.buffers.reset()
-        # The scale may have changed, if the state of another machine was restored.
+        # The scale may have changed, if the state of another peer was restored.
         with self.copy_time.measured(), one_thread(vector.vector):
             mean = vector.read(total.present, total.is_finite, scale())
         if loss is None:
@@ -502,7 +518,7 @@ class Gradients:
 
 
 def reason_to_refuse(optimizer: Optimizer) -> str | None:
-    """Return a sentence if the gradients of this optimizer can't be added up, with the cause and the cure. Otherwise return None."""
+    """Return why this optimizer's gradients can't be all-reduced and how to fix it, or None if they can."""
     name = type(optimizer).__name__
     parameters = _trainable(optimizer)
     if name in IN_BACKWARD:

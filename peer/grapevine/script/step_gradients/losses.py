@@ -1,10 +1,10 @@
 """Observes the losses from which a script computes its gradients.
 
-A machine computes the loss of its part of a batch. The last operations of this loss show how much the part counts: a mean over samples
-counts by its samples, a mean over tokens by its tokens, and sums are added. A mean times the batch size, as in YOLO, is a sum.
+A peer computes the loss of its shard. The final operations of the loss determine the shard's weight: a mean over samples is weighted by
+samples, a mean over tokens by tokens, and sums are added. A mean times the batch size, as in YOLO, is a sum.
 
-After the step of the optimizer, the value of the loss is replaced by that of the whole batch. So most scripts print the same loss as on one
-machine, and all machines see the same one.
+After the optimizer step, the loss value is replaced by that of the global batch. Most scripts therefore print the same loss as on a single
+machine, and all peers see the same value.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from grapevine.system.torch_internals import (
 MEAN, SUM = 1, 2
 #: Operations that combine several losses, or change the shape of one.
 COMBINING: Final = ("AddB", "SubB", "Rsub", "Neg", "Stack", "Cat", "ToCopy", "Squeeze", "Unsqueeze", "View")
-#: So many of the last operations of a loss are examined.
+#: This many of the last operations of a loss are examined.
 MAX_OPERATIONS: Final = 300
-#: The shapes in a loss are compared for so many sizes of whole batches, and as many of parts.
+#: The shapes in a loss are compared for this many full batch sizes, and as many shard sizes.
 MAX_SIZES: Final = 3
 MIXED: Final = (
     "the loss adds a sum over samples to other terms, so the result differs from that of one machine; divide this sum by the number of "
@@ -52,9 +52,15 @@ COMPARING: Final = (
 
 
 class Term(NamedTuple):
-    """A loss is a sum of terms. shape: of the tensor whose elements the term adds up; None: it is a mean, or unknown. count: over how many
-    values it is a mean; None: one for each sample. factor, divisor: the numbers with which the script scales it. multipliers: the
-    separate numbers in `factor`."""
+    """One additive term of a loss.
+
+    Attributes:
+        shape: The shape of the tensor that the term sums. None if it is a mean, or unknown.
+        count: The number of values that it averages. None means one for each sample.
+        factor: The number by which the script multiplies it.
+        divisor: The number by which the script divides it.
+        multipliers: The individual numbers in `factor`.
+    """
 
     shape: tuple[int, ...] | None = None
     count: Any = None
@@ -75,8 +81,12 @@ ONE_MEAN: Final = [Term()]
 
 
 class Weighting(NamedTuple):
-    """How the gradient of a part enters that of the whole batch. factor: turns it into an estimate for the whole batch. density: how much
-    each of its samples counts, for instance its mean number of tokens."""
+    """How a shard's gradient contributes to that of the global batch.
+
+    Attributes:
+        factor: Scales it to an estimate for the global batch.
+        density: The weight of each sample, for instance the mean number of tokens.
+    """
 
     factor: float = 1.0
     density: float = 1.0
@@ -101,9 +111,14 @@ class _Sum:
 
 
 class Losses:
-    """The losses of the script in this process. warn: gets a sentence if parts of a batch can't give the result of a whole one, once.
+    """Records and analyzes the script's losses.
 
-    is_idle: this machine makes the next step alone, so the kind of a loss does not matter."""
+    Args:
+        warn: Called once with a message if sharding can't reproduce the loss of the full batch.
+
+    Attributes:
+        is_idle: Whether this peer takes the next step alone, so that the type of reduction does not matter.
+    """
 
     def __init__(self, warn: Callable[[str], object]) -> None:
         self.is_idle = False
@@ -122,9 +137,13 @@ class Losses:
         self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
 
     def take(self, samples: float, whole: float, optimizer: int = 0) -> tuple[list[Tensor], Weighting]:
-        """Return the values of the losses since the last call, and their weighting. The script sees changes of the values.
+        """Return the values of the losses since the last call, and their weighting. The script sees changes to the values.
 
-        samples: of this machine. whole: of all machines; 0: the batch was not divided. optimizer: its number in the script."""
+        Args:
+            samples: The size of this peer's shard.
+            whole: The global batch size, or 0 if the batch was not sharded.
+            optimizer: The optimizer's index.
+        """
         values, losses, self._values, self._terms = self._values, self._terms, [], []
         known = [value for value in values if value is not None]
         known = known if len(known) == len(values) else []

@@ -1,10 +1,11 @@
-"""The float buffers that travel with a gradient, so that all machines continue with their mean.
+"""All-reduces float buffers together with the gradient, so that all peers continue with their mean.
 
-A large buffer is usually constant, such as a causal mask or the scales of a quantized layer. Until it changes, only its checksum travels.
-Each bit of the checksum has two marks, for 0 and for 1, and a machine sets the one that applies. If both have a positive mean, the
-machines have different buffers. All machines get the same means, so they all send this buffer from the next step on.
+A large buffer is usually constant, such as a causal mask or quantization scales, so only its checksum is sent until it changes. Each
+checksum bit has two marks, for 0 and 1, and a peer sets the one that applies. If both have a positive mean, the peers' buffers differ. All
+peers see the same means, so they all send that buffer from the next step on.
 
-A machine that sees a buffer change sets all its marks. So a buffer that changes in every step travels before the first batch is divided."""
+A peer that sees a buffer change sets all its marks. A buffer that changes in every step is thus sent before sharding starts.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +20,24 @@ from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_hos
 from grapevine.script.state.constants import checksum, is_large
 from grapevine.script.state.model_buffers import Buffer
 
-#: A mean that differs less from the machine's own value is only a rounding error. Otherwise constant buffers would change slowly.
+#: A mean that differs less from the peer's own value is only a rounding error. Otherwise constant buffers would change slowly.
 ROUNDING: Final = 1e-6
-#: So many bits of a checksum are compared.
+#: This many bits of a checksum are compared.
 NUM_BITS: Final = 32
-#: A buffer with fewer elements always travels. Its type does not count, because it can differ between machines.
+#: Smaller buffers are always sent. The limit counts elements, because the dtype can differ between peers.
 MIN_ELEMENTS: Final = 1 << 13
 
 
 class MeanBuffers:
-    """size: the number of elements in the vector.
+    """Packs buffers and their checksums into a slice of the all-reduce vector.
 
-    changing: the large buffers that travel. All vectors share this set, and `take_mean` adds to it. earlier: the object that this one
-    replaces. A change that it has not reported yet still counts."""
+    Args:
+        changing: The large buffers that are sent. All vectors share this set, and `take_mean` adds to it.
+        earlier: The instance that this one replaces. Its unreported changes carry over.
+
+    Attributes:
+        size: The number of elements in the slice.
+    """
 
     def __init__(self, buffers: Sequence[Buffer], changing: set[Buffer], earlier: MeanBuffers | None = None) -> None:
         tensors = {each: tensor for each in buffers if (tensor := each.tensor) is not None}
@@ -51,17 +57,17 @@ class MeanBuffers:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether other buffers must travel now."""
+        """Whether the set of buffers to send has changed."""
         return self._constant != [each for each in self._large if each not in self._changing]
 
     def keep(self) -> None:
-        """Record the present buffers, which are those of all machines."""
+        """Record the current buffers, which are those of all peers."""
         copy_to_host(self.outgoing())
         self._common = self._own[: self._num_values].clone()
         self._kept_checksums: Tensor = self._checksums.clone()
 
     def reset(self) -> None:
-        """Return to the buffers that all machines had last. A forward pass has changed them since then, but its step does not count."""
+        """Return to the buffers that all peers had last. A forward pass has changed them since then, but its step does not count."""
         copy_from_host(self._pairs(self._common))
 
     def outgoing(self) -> list[Pair]:
@@ -73,7 +79,7 @@ class MeanBuffers:
         return pairs
 
     def write(self, part: Tensor) -> None:
-        """Write this machine's values into the part [size] of a vector."""
+        """Write this peer's values into the part [size] of a vector."""
         if self._constant:
             folded = self._checksums ^ (self._checksums >> NUM_BITS)
             bits = (folded[:, None] >> torch.arange(NUM_BITS, device="cpu")) & 1

@@ -30,7 +30,7 @@ from grapevine.system.torch_internals import step_post_hooks
 
 
 class SiteGradients(Gradients):
-    """Takes the arguments of `Gradients`, and the value of `--trust-optimizer`."""
+    """The gradient hooks of a federated site. Takes the arguments of `Gradients`, and the value of `--trust-optimizer`."""
 
     def __init__(self, *args: Any, trusts_optimizer: bool, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -103,7 +103,7 @@ class SiteGradients(Gradients):
         if self._is_in_rule or is_nested_step():
             return None
         self._find(optimizer)
-        if self._awaits_wrapper:  # a further step inside the same wrapper
+        if self._awaits_wrapper:  # another step inside the same wrapper
             return None
         self._probe = None
         if not self._num_steps:
@@ -172,7 +172,7 @@ class SiteGradients(Gradients):
             self._opaque = type(optimizer).__name__
 
     def _step_with(self, optimizer: Optimizer, gradients: Mapping[Tensor, Tensor]) -> None:
-        """Make a whole step with these local gradients. The script keeps its `.grad`."""
+        """Take a whole step with these local gradients. The script keeps its `.grad`."""
         with _replaced_gradients(parameters_of(optimizer), gradients), torch.no_grad():
             self._update(optimizer, None if self.is_opaque else self._rules.find(optimizer))
             self._finish_step()

@@ -1,4 +1,4 @@
-"""Finds the calls of `step` around the present one, so that a site can wait until all optimizer wrappers have returned."""
+"""Finds the calls of `step` around the current one, so that a site can wait until all optimizer wrappers have returned."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ KNOWN_WRAPPERS: Final = ("accelerate.", "lightning", "opacus.", "pytorch_lightni
 
 
 def is_nested_step() -> bool:
-    """Return whether the present step runs inside that of another `Optimizer`. A counter would be wrong after an exception."""
+    """Return whether the current step runs inside that of another `Optimizer`. A counter would be wrong after an exception."""
     return sum(frame.f_code is _HOOKED_STEP for frame, _ in traceback.walk_stack(sys._getframe())) > 1
 
 
 def wrapper_frame() -> FrameType | None:
-    """Return the outermost running `step()` of a wrapper for which torch runs no hooks, usually because it is no `Optimizer`."""
+    """Return the outermost running `step()` of a wrapper for which torch runs no hooks, usually because it is not an `Optimizer`."""
     found = None
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_code.co_name != "step" or frame.f_globals.get("__name__", "").startswith(KNOWN_WRAPPERS):
@@ -31,7 +31,7 @@ def wrapper_frame() -> FrameType | None:
         arguments = inspect.getargvalues(frame)
         owner = arguments.locals.get(arguments.args[0]) if arguments.args else None
         has_optimizer = any(isinstance(each, Optimizer) for each in getattr(owner, "__dict__", {}).values())
-        # The `step(batch)` of a trainer class is no wrapper.
+        # The `step(batch)` of a trainer class is not a wrapper.
         if has_optimizer and (hasattr(owner, "zero_grad") or arguments.args[1:] in ([], ["closure"])):
             found = frame
     return found

@@ -28,7 +28,11 @@ class _Update(NamedTuple):
 
 
 class StepProbe:
-    """Watches the weights of some optimizers from the beginning of a step. has_moved: whether an update rule has changed them."""
+    """Watches the weights of some optimizers from the beginning of a step.
+
+    Attributes:
+        has_moved: Whether an update rule changed them.
+    """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.has_moved = False
