@@ -39,7 +39,7 @@ NO_METRICS: Final = (
     "contain best, patience, bad or wait"
 )
 OTHER_TRAINING: Final = (
-    "the checkpoint belongs to another training run: this script {}; undo the change, or choose another folder"
+    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
 ENDED_EARLY: Final = "training did not resume: the script ended after {} steps, while fast-forwarding to step {}. {}"
 CHECK_EPOCHS: Final = "Check that it has the same number of epochs as the run"
