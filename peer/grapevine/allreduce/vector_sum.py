@@ -1,9 +1,9 @@
-"""Adds up large vectors with the other machines of a step.
+"""A pipelined all-reduce of large vectors between peers: a direct reduce-scatter followed by an all-gather.
 
-Each machine adds up one part of the vector: it receives this part from all others, and sends them the mean. So every machine sends and
-receives about two vectors, no matter how many machines there are, and needs only two exchanges with each of them.
+Each contributing peer owns one chunk of the vector. It receives that chunk from the others, and sends back the mean. A peer thus sends and
+receives about twice the vector's size regardless of the cluster size, in two exchanges with each other peer.
 
-The vector is cut into segments. One of them travels while the next one is still computed or rounded, and the one before is added up.
+The vector is split into segments. While one is in transit, the next is computed or quantized, and the previous one is reduced.
 """
 
 from __future__ import annotations
@@ -21,67 +21,80 @@ from grapevine.allreduce.decision import Close, WireName, weighted_mean
 from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded, Halved, Rounded
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
-#: An exchange fails after so many seconds, and one more for each of so many bytes.
+#: An exchange times out after EXCHANGE_SECONDS, plus its transfer time at SLOWEST_BYTES per second.
 EXCHANGE_SECONDS: Final = 60.0
 SLOWEST_BYTES: Final = 1_000_000
-#: Later exchanges with the same machines fail sooner. The longest of so many last ones counts as usual. An exchange may be late by that
-#: time, by `Close.grace`, or by the time that TCP needs to repeat a lost packet, whichever is longest.
+#: Later exchanges with the same peers time out sooner. The expected wait is the longest of the last NUM_LAST all-reduces. An exchange may
+#: exceed it by the same time again, by `Close.grace`, or by the time of a TCP retransmission, whichever is longest.
 NUM_LAST: Final = 10
 MIN_LATE_SECONDS: Final = 0.25
-#: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
+#: How long stragglers have to receive a result, provided that this delays the next all-reduce by at most `Close.grace`.
 LATE_SECONDS: Final = 0.5
-#: A vector has a segment for each of so many elements, but not more than the limit.
+#: The target size of a pipeline segment. Segments are larger if there would be more than MAX_SEGMENTS.
 SEGMENT_ELEMENTS: Final = 1 << 21
 MAX_SEGMENTS: Final = 64
-#: Smaller vectors are rounded and added on the event loop, because a thread would cost more than this work.
+#: Smaller vectors are quantized and reduced on the event loop, because a thread would cost more than the work itself.
 THREAD_ELEMENTS: Final = 1 << 18
-#: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
+#: Error-feedback state is kept for this many distinct vectors, for instance those of several optimizers.
 MAX_KINDS: Final = 8
 
-#: Returns the vector of this machine when its elements before an index are complete. Raises ValueError if they never will be.
-Own: TypeAlias = Callable[[int], Awaitable[Tensor]]
-#: Gets the mean, and the range of it that has become complete. The sum no longer reads this range of the own vector.
+#: Returns this peer's vector once the elements before an index are ready. Raises ValueError if they never will be.
+AwaitInput: TypeAlias = Callable[[int], Awaitable[Tensor]]
+#: Called with the mean and its newly completed range. The all-reduce no longer reads that range of this peer's input.
 OnMean: TypeAlias = Callable[[Tensor, slice], object]
 
 
 class _Segment:
-    """A range of the vector, with one part for each owner. exact_from: the elements from this index on are never rounded."""
+    """One pipeline segment of the vector, split into a chunk for each owner.
 
-    def __init__(self, whole: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
-        self.whole = whole
-        self.parts = dict(zip(owners, _split(whole, len(owners), wire), strict=True))
-        self.rounded = {
-            owner: Halved(part.stop - part.start)
-            if wire == "bf16"
-            else (FinelyRounded if wire == "factors" else Rounded)(
-                part.stop - part.start, max(part.stop - max(exact_from, part.start), 0)
-            )
-            for owner, part in self.parts.items()
-            if wire != "fp32"
-        }
+    Args:
+        span: The segment's range in the vector.
+        owners: The peers that each reduce a chunk.
+        exact_from: The index from which elements are never quantized to int8.
+        wire: The wire format.
+    """
+
+    def __init__(self, span: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
+        self.span = span
+        self.parts = dict(zip(owners, _split(span, len(owners), wire), strict=True))
+        self.quantizers: dict[int, Halved | FinelyRounded | Rounded] = {}
+        for owner, part in self.parts.items():
+            size = part.stop - part.start
+            num_exact = max(part.stop - max(exact_from, part.start), 0)
+            if wire == "bf16":
+                self.quantizers[owner] = Halved(size)
+            elif wire == "factors":
+                self.quantizers[owner] = FinelyRounded(size, num_exact)
+            elif wire != "fp32":
+                self.quantizers[owner] = Rounded(size, num_exact)
 
     def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
+        """Return an owner's chunk of the vector in the wire format."""
         part = vector[self.parts[owner]]
-        return self.rounded[owner].encode(part, reads_back=reads_back) if self.rounded else part
+        return self.quantizers[owner].encode(part, reads_back=reads_back) if self.quantizers else part
 
     def payload_for(self, owner: int, part: Tensor) -> Tensor:
-        """Return memory in which a part is received. part: where its values belong."""
-        return torch.empty(self.rounded[owner].num_bytes, dtype=torch.uint8) if self.rounded else part
+        """Return a receive buffer for an owner's chunk. With float32, this is the destination `part` itself."""
+        return torch.empty(self.quantizers[owner].num_bytes, dtype=torch.uint8) if self.quantizers else part
 
     def decode(self, owner: int, payload: Tensor, part: Tensor) -> Tensor:
-        return self.rounded[owner].decode(payload, part) if self.rounded else payload
+        return self.quantizers[owner].decode(payload, part) if self.quantizers else payload
 
 
 class _Exchanges(NamedTuple):
-    """The exchanges for one segment in which this machine receives something, and the memory for it."""
+    """The pending receives for one segment and their buffers, by peer id."""
 
     handles: Mapping[int, ExchangeHandle]
     payloads: Mapping[int, Tensor]
 
 
 class _Kind:
-    """What a machine remembers of the sums of one vector. waits: the longest wait in each of the last ones, and the number of its owners.
-    machines: all owners so far."""
+    """The state that persists between all-reduces of the same vector: its codecs and its timing history.
+
+    Attributes:
+        waits: For each recent all-reduce, the longest wait in seconds and the number of owners.
+        machines: The peers that were owners in a successful all-reduce.
+    """
 
     def __init__(self) -> None:
         self.waits: deque[tuple[float, int]] = deque(maxlen=NUM_LAST)
@@ -90,43 +103,58 @@ class _Kind:
         self._segments: list[_Segment] = []
 
     def segments(self, close: Close) -> list[_Segment]:
+        """Return the pipeline segments. A change of owners rebuilds them, which resets the error feedback."""
         if close.owners != self._owners:
-            (size, num_exact), self._owners = close.size, close.owners
+            size, num_exact = close.size
+            self._owners = close.owners
             ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS), close.wire)
             self._segments = [_Segment(each, close.owners, size - num_exact, close.wire) for each in ranges]
         return self._segments
 
     def limit(self, close: Close, slot: int) -> float:
-        """Return how many seconds this machine waits for an exchange. One that is no owner waits for both exchanges of the owners, and
-        nobody waits for it."""
+        """Return this peer's timeout for an exchange, in seconds.
+
+        A peer that only receives gets the full timeout: it has to wait for both phases, and it delays no other peer.
+        """
         limit = time_limit(4 * close.size[0])
         if slot not in close.owners or not self.machines.issuperset(close.owners):
             return limit
-        # With fewer owners, each has a larger part.
+        # With fewer owners, each has a larger chunk.
         longest = max(seconds * max(num_owners / len(close.owners), 1.0) for seconds, num_owners in self.waits)
         return min(longest + max(longest, close.grace, MIN_LATE_SECONDS), limit)
 
 
-class _Lost(Exception):
-    """The exchange with the machine in `args` has failed."""
+class _ExchangeFailed(Exception):
+    """The exchange with the peer in `args[0]` failed."""
 
 
 class VectorSum:
-    """Adds up the large vectors of one machine with those of the others. slot: the number of this machine."""
+    """Runs one peer's side of the all-reduce.
+
+    Args:
+        slot: This peer's id.
+        transport: The connections to the other peers.
+    """
 
     def __init__(self, slot: int, transport: Transport) -> None:
         self._slot = slot
         self._transport = transport
         self._total = torch.zeros(0)
-        self._opened: list[tuple[ExchangeHandle, bool]] = []  # in the last sum, each with whether it receives
+        self._opened: list[tuple[ExchangeHandle, bool]] = []  # (exchange, whether it receives) of the last all-reduce
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
-        self._ended_at = 0.0  # of the last sum
-        self._kinds: dict[object, _Kind] = {}
+        self._ended_at = 0.0  # when the last all-reduce ended
+        self._histories: dict[object, _Kind] = {}
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
-        """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
+        """Compute the weighted mean of the peers' vectors.
 
-        vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
+        Args:
+            close: The participants, weights and wire format.
+            vector: This peer's input, or None if it only receives the mean.
+
+        Returns:
+            (mean, None) on success, or (None, the id of a peer whose exchange failed). The mean is valid until the next call.
+        """
         if self._slot in close.owners and (vector is None or vector.numel() != close.size[0]):
             return None, self._slot
 
@@ -137,22 +165,32 @@ class VectorSum:
         return await self.stream(close, own, lambda total, part: None)
 
     def release(self) -> None:
-        """Let the last result stay valid."""
+        """Hand the result buffer over to the caller, so that the next all-reduce does not overwrite it."""
         self._total = torch.zeros(0)
 
-    async def stream(self, close: Close, own: Own, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
-        """Like `add_up`, for a vector that is not complete yet."""
+    async def stream(self, close: Close, own: AwaitInput, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
+        """All-reduce a vector that is still being written.
+
+        Args:
+            close: The participants, weights and wire format.
+            own: Returns this peer's vector once it is ready up to the given index.
+            on_mean: Called for each completed range of the mean.
+
+        Returns:
+            (mean, None) on success, or (None, the id of a peer whose exchange failed).
+        """
         if not close.owners or not 0 <= close.size[1] <= close.size[0]:
             return None, self._slot
-        await self._end_last_sum(close.grace)
-        # The loop of a late machine may still copy the last sum.
+        await self._finish_previous(close.grace)
+        # A straggler's training loop may still be copying the previous result.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:
             self._total = torch.empty(close.size[0])
         total = self._total[: close.size[0]]
-        kind, waits = self._kind_of(close), [0.0]
+        kind = self._history_of(close)
+        waits = [0.0]
         try:
-            await self._add_up(close, kind, own, on_mean, total, waits)
-        except _Lost as lost:
+            await self._run_pipeline(close, kind, own, on_mean, total, waits)
+        except _ExchangeFailed as lost:
             return None, lost.args[0]
         except ValueError:  # a vector was invalid, or an exchange of a later step has begun
             return None, self._slot
@@ -164,10 +202,11 @@ class VectorSum:
             kind.machines.update(close.owners)
         return total, None
 
-    async def _end_last_sum(self, grace: float) -> None:
-        """Wait until nothing uses the memory of the last sum. Late machines may still receive it.
+    async def _finish_previous(self, grace: float) -> None:
+        """Wait until the buffers of the previous all-reduce are free. Stragglers may still be receiving its result.
 
-        If it has failed, its other exchanges end only now. Otherwise the other machines would report this one as lost."""
+        If it failed, its remaining exchanges are cancelled only now. Cancelling earlier would make other peers report this one as lost.
+        """
         if self._working is not None and not self._working.done():
             await asyncio.wait([self._working])
         late_seconds = min(max(self._ended_at + LATE_SECONDS - _now(), 0.0), grace)
@@ -176,12 +215,15 @@ class VectorSum:
             await wait_for(dict(enumerate(handles)), seconds)
         self._opened.clear()
 
-    async def _add_up(
-        self, close: Close, kind: _Kind, own: Own, on_mean: OnMean, total: Tensor, waits: list[float]
+    async def _run_pipeline(
+        self, close: Close, kind: _Kind, own: AwaitInput, on_mean: OnMean, total: Tensor, waits: list[float]
     ) -> None:
         """Write the mean into `total`, and add the duration of each wait to `waits`."""
-        slot, segments, limit = self._slot, kind.segments(close), kind.limit(close, self._slot)
-        is_owner, others = slot in close.owners, [j for j in close.owners if j != slot]
+        slot = self._slot
+        segments = kind.segments(close)
+        limit = kind.limit(close, slot)
+        is_owner = slot in close.owners
+        others = [j for j in close.owners if j != slot]
 
         async def received(exchanges: _Exchanges) -> Mapping[int, Tensor]:
             began = _now()
@@ -190,48 +232,56 @@ class VectorSum:
             finally:
                 waits.append(_now() - began)
             if lost is not None:
-                raise _Lost(lost)
+                raise _ExchangeFailed(lost)
             return exchanges.payloads
 
-        gradients, means, is_large = deque[_Exchanges](), deque[_Exchanges](), close.size[0] > THREAD_ELEMENTS
-        vector, is_rounded = total, is_large and close.wire != "fp32"
-        # Each turn begins to scatter one segment, adds up the one before, and completes the one before that.
+        gradients = deque[_Exchanges]()
+        means = deque[_Exchanges]()
+        is_large = close.size[0] > THREAD_ELEMENTS
+        is_quantized = is_large and close.wire != "fp32"
+        vector = total
+        # Turn i starts to scatter segment i, reduces segment i - 1, and finishes the all-gather of segment i - 2.
         for turn in range(len(segments) + 2):
             if is_owner and turn < len(segments):
                 segment = segments[turn]
-                vector = await own(segment.whole.stop)
-                send = {j: await self._work(segment.encode, j, vector, is_long=is_rounded) for j in others}
+                vector = await own(segment.span.stop)
+                send = {j: await self._work(segment.encode, j, vector, is_long=is_quantized) for j in others}
                 receive = {j: segment.payload_for(slot, torch.empty_like(total[segment.parts[slot]])) for j in others}
                 gradients.append(self._exchange(close, 2 * turn, send, receive))
             if 0 < turn <= len(segments):
-                segment, send = segments[turn - 1], {}
+                segment = segments[turn - 1]
+                send = {}
                 if is_owner:
                     payloads = await received(gradients.popleft())
-                    mean = await self._work(self._mean, close, segment, payloads, vector, total, is_long=is_large)
+                    mean = await self._work(
+                        self._reduce_chunk, close, segment, payloads, vector, total, is_long=is_large
+                    )
                     send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
                 receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
                 means.append(self._exchange(close, 2 * turn + 1, send, receive))
             if turn > 1:
                 segment = segments[turn - 2]
                 for j, payload in (await received(means.popleft())).items():
-                    await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=is_rounded)
-                on_mean(total, segment.whole)
+                    await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=is_quantized)
+                on_mean(total, segment.span)
 
-    def _mean(
+    def _reduce_chunk(
         self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
     ) -> Tensor:
-        """Write the mean of this machine's part of a segment into `total`, and return what the others get."""
-        slot, part = self._slot, segment.parts[self._slot]
+        """Reduce this peer's chunk of a segment into `total`, and return its payload for the all-gather."""
+        slot = self._slot
+        part = segment.parts[slot]
         vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
         weighted_mean({**vectors, slot: vector[part].float()}, {j: close.weights[j] for j in close.owners}, total[part])
         return segment.encode(slot, total, reads_back=True)
 
-    def _kind_of(self, close: Close) -> _Kind:
-        if len(self._kinds) > MAX_KINDS:
-            self._kinds.clear()
-        return self._kinds.setdefault((close.kind, close.size, close.wire), _Kind())
+    def _history_of(self, close: Close) -> _Kind:
+        if len(self._histories) > MAX_KINDS:
+            self._histories.clear()
+        return self._histories.setdefault((close.kind, close.size, close.wire), _Kind())
 
     async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
+        """Call a function, in a thread if `is_long`. The thread outlives a cancellation, so the next all-reduce waits for it."""
         if not is_long:
             return function(*args)
         self._working = asyncio.ensure_future(asyncio.to_thread(function, *args))
@@ -240,7 +290,9 @@ class VectorSum:
     def _exchange(
         self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
     ) -> _Exchanges:
-        key, handles = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase), {}
+        """Start the sends and receives of one pipeline phase, and return the receives."""
+        key = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase)
+        handles = {}
         for j in sorted({*send, *receive}):
             handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
             self._opened.append((handles[j], j in receive))
@@ -251,19 +303,20 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _split(whole: slice, count: int, wire: WireName) -> list[slice]:
+def _split(span: slice, count: int, wire: WireName) -> list[slice]:
+    """Split a range into `count` nearly equal chunks. PowerSGD factors are split at quantization blocks."""
     unit = FINE_BLOCK if wire == "factors" else 1
-    bounds = [whole.start + (whole.stop - whole.start) * i // count // unit * unit for i in range(count)]
-    return [slice(*pair) for pair in pairwise([*bounds, whole.stop])]
+    bounds = [span.start + (span.stop - span.start) * i // count // unit * unit for i in range(count)]
+    return [slice(*pair) for pair in pairwise([*bounds, span.stop])]
 
 
 def time_limit(num_bytes: int) -> float:
-    """Return after how many seconds a transfer of so many bytes is given up."""
+    """Return the timeout in seconds for a transfer of this size."""
     return EXCHANGE_SECONDS + num_bytes / SLOWEST_BYTES
 
 
 async def wait_for(handles: Mapping[int, ExchangeHandle], seconds: float) -> int | None:
-    """Wait until these exchanges have ended. Return a machine with which one failed, or None. Cancel them after so many seconds."""
+    """Wait for these exchanges, and cancel them after `seconds`. Return the id of a peer whose exchange failed, or None."""
     waiting = [handle.outcome for handle in handles.values()]
     if waiting:
         unfinished: Collection[object] = waiting

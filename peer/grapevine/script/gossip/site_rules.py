@@ -33,12 +33,12 @@ TINY_BATCH: Final = (
     "batches or gradient accumulation, and drop_last=True"
 )
 FOLLOWS: Final = (
-    "the largest site makes {0:.3g} times as many steps, so this site contributes a batch to one in {0:.3g} steps and follows the "
-    "common model in between"
+    "the largest site runs {0:.3g} times as many steps, so this site contributes a batch to one in {0:.3g} steps and "
+    "only applies the other sites' updates in between"
 )
 INTERMITTENT: Final = (
-    "an optimizer makes only some of the steps, so a small site can't follow a large one; give all sites equally many batches, with "
-    "RandomSampler(data, num_samples=N) or with other batch sizes"
+    "an optimizer runs in only some of the steps, which is not supported for sites of different sizes; give all sites the same "
+    "number of batches, with RandomSampler(data, num_samples=N) or by adjusting the batch sizes"
 )
 OLD_CHECKPOINT: Final = (
     "a run of an earlier release treats all sites as equally large; if they differ in size, use a new --checkpoint"
@@ -46,25 +46,28 @@ OLD_CHECKPOINT: Final = (
 IGNORED: Final = (
     "--site-steps has no effect, because another site does not know its number of steps; set it at all sites"
 )
-UNKNOWN: Final = "the length of the training is unknown; unless all sites make equally many steps, set --site-steps"
+UNKNOWN: Final = (
+    "the number of training steps is unknown; set --site-steps unless all sites run the same number of steps"
+)
 CUT_SHORT: Final = (
-    "the model has got only {0} of this site's {1} steps, because another site ended first and the length of the training was "
-    "unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
+    "the model includes only {0} of this site's {1} steps, because another site finished first and the number of training steps "
+    "was unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
 )
 JOINED_LATE: Final = (
-    "this site has joined after much smaller ones had set the number of updates, so they end before half of its steps; start the run "
-    "with the largest site"
+    "this site joined after much smaller sites had set the number of updates, so they will finish before it is "
+    "halfway through its steps; start the run with the largest site"
 )
 STOPPED: Final = (
-    "another site has ended after step {}, so this one skips its further steps, and its figures for them are wrong"
+    "another site finished after step {}, so this site skips its remaining steps, and the metrics that it reports "
+    "for them are wrong"
 )
 LEFT_OUT: Final = (
-    "this site has left out its last {} steps, so that the model does not forget a site that had ended. If no script has stopped early, "
-    "set --site-steps; --keep-training allows such steps"
+    "this site left out its last {} steps, so that the model does not forget the data of a site that had finished. If no script "
+    "stopped early, set --site-steps; to run these steps anyway, add --keep-training"
 )
 NEVER_ENDS: Final = (
-    "another site has ended, but this training loop does not end without further steps; end it after a number of steps, or add "
-    "--keep-training"
+    "another site finished, but this training loop does not end while its steps are skipped; limit its number of "
+    "steps, or add --keep-training"
 )
 
 
@@ -72,10 +75,10 @@ class SiteRules:
     """Keeps the script of a site in step with the other sites.
 
     Args:
-        end_loop: Ends the training loop, and loads the common model.
+        end_loop: Ends the training loop, and loads the global model.
 
     Attributes:
-        planned: The steps of the present loop, or 0 if they are unknown.
+        planned: The steps of the current loop, or 0 if they are unknown.
         failure: Why the script lacks the result of its training, or None.
     """
 
@@ -88,7 +91,7 @@ class SiteRules:
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
         self._num_made = self._num_left_out = 0
         self._knows_length = True
-        self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the present step of the script, in order
+        self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the current step of the script, in order
         self._samples = 1.0
         self._warn_once = cache(print_warning)
 
@@ -103,7 +106,11 @@ class SiteRules:
         return samples
 
     def before_step(self, site: Participant, samples: float, planned: int) -> None:
-        """Call this before each common step. planned: the steps of the loop, unless they can be found now. Raises ClusterError."""
+        """Apply the rules before each global step. Raises ClusterError.
+
+        Args:
+            planned: The loop's number of steps, used if it can't be determined now.
+        """
         count, last = site.count, site.mixed.last
         if count.num_changes > MAX_CHANGES and count.plan.max_stride > 1:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
@@ -125,7 +132,7 @@ class SiteRules:
             self._warn_once(TINY_BATCH.format(samples))
 
     def after_step(self, site: Participant, optimizer: Optimizer) -> None:
-        """Follow the common model until the next batch of this site is due. So the script computes each gradient at the newest weights."""
+        """Apply the other sites' updates until this site's next batch is due, so that each gradient is computed at the newest weights."""
         count = site.count
         if count.is_following or count.plan.stride == 1:
             return

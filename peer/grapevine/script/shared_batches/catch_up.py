@@ -29,23 +29,22 @@ from grapevine.system.own_process import print_notice, print_warning
 NUM_VALUES: Final = 64
 NUM_PARAMETERS: Final = 8
 SKIPPING: Final = "the run is at step {}; the script skips the steps before it"
-OWN_COUNT: Final = (
-    "This peer copies the model of the run, but keeps its own count of epochs and its own position in the data"
-)
+OWN_COUNT: Final = "This peer copies the run's model, but keeps its own epoch count and its own position in the data"
 OTHER_START: Final = (
-    f"this script started with other weights than the run, perhaps from a checkpoint of its own. {OWN_COUNT}"
+    f"this script's initial weights differ from the run's, perhaps because it loaded its own checkpoint. {OWN_COUNT}"
 )
 NO_METRICS: Final = (
-    "evaluations in the skipped steps print and log other results than in the run, because {}. The learning rate and the numbers in "
-    "your own code are taken from the run, but of a framework only those whose names contain best, patience, bad or wait"
+    "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
+    "numeric variables of your own code are restored from the run; a framework's variables are restored only if their names "
+    "contain best, patience, bad or wait"
 )
 OTHER_TRAINING: Final = (
-    "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
+    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
-ENDED_EARLY: Final = "the training has not continued: the script ended after {} steps, while it skipped to step {}. {}"
+ENDED_EARLY: Final = "training did not resume: the script ended after {} steps, while fast-forwarding to step {}. {}"
 CHECK_EPOCHS: Final = "Check that it has the same number of epochs as the run"
-STOPPED_EARLY: Final = "If it has stopped on the result of an evaluation, raise its patience and add --resume-changed"
-RESTARTED: Final = f"the script has ended in steps that it skipped before its restart. {OWN_COUNT}"
+STOPPED_EARLY: Final = "If early stopping ended it, raise the patience and add --resume-changed"
+RESTARTED: Final = f"the script ended while fast-forwarding, and was restarted. {OWN_COUNT}"
 
 
 class CatchUp:
@@ -113,7 +112,9 @@ class CatchUp:
     def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.
 
-        ends_step: whether the script is still inside `optimizer.step()`. Otherwise its schedulers have made their step too."""
+        Args:
+            ends_step: Whether the script is still inside `optimizer.step()`. Otherwise its schedulers have stepped too.
+        """
         return {
             "groups": self._gradients.state(),
             "steps": num_sums,
@@ -150,7 +151,7 @@ class CatchUp:
             math.isclose(own, other, rel_tol=1e-5) for own, other in zip(self._start, state["start"], strict=False)
         )
         if is_checkpoint and not has_same_start:
-            reason = "begins with other weights, perhaps from a checkpoint of its own"
+            reason = "starts from different weights, perhaps from its own checkpoint"
             raise ClusterError(OTHER_TRAINING.format(reason), ExitCode.CONFIG)
         can_skip = has_same_start and (is_checkpoint or not self._no_skip_notice)
         self.is_aligned = not is_final and (can_skip or state["steps"] == num_sums)
@@ -164,7 +165,7 @@ class CatchUp:
         if self._target > num_sums:
             # Many scripts fail on one sample, because of `squeeze()`. A peer that joins late gets such a shard anyway.
             self._batches.skip_to(state["data"], num_samples=2 if is_checkpoint else 1)
-            with suppress(StateError):  # the script may create further optimizers before that step
+            with suppress(StateError):  # the script may create additional optimizers before that step
                 self._gradients.restore_weights(state["groups"])
             self.metrics.replay(state["metrics"])
 
@@ -186,14 +187,14 @@ class CatchUp:
         return is_due
 
     def skip_sum(self, number: int, *, is_last: bool) -> None:
-        """Load the state if it ends with this all-reduce. is_last: whether no other one follows before the optimizers make their steps."""
+        """Load the state if it ends with this all-reduce. `is_last` is whether this is the last one before the optimizers step."""
         if number == self._target and self._state["ends_step"]:
             self._load(has_arrived=True)
         elif number > self._target and is_last:
             self._load(has_arrived=False)
 
     def _load(self, *, has_arrived: bool) -> None:
-        """has_arrived: whether the script is exactly where the state was saved. Raises ClusterError."""
+        """Load the pending state. `has_arrived` is whether the script is exactly where it was saved. Raises ClusterError."""
         state, batches = self._state, self._batches
         self._end_skip()
         if self._skipped and self.is_aligned:
@@ -204,13 +205,15 @@ class CatchUp:
             self._gradients.restore(state["groups"])
         except StateError as error:
             if self._is_checkpoint:
-                raise ClusterError(OTHER_TRAINING.format("has another model or optimizer"), ExitCode.CONFIG) from None
+                raise ClusterError(
+                    OTHER_TRAINING.format("has a different model or optimizer"), ExitCode.CONFIG
+                ) from None
             raise ClusterError(str(error)) from None
         batches.end_skip(has_arrived=has_arrived)
         if not self._is_checkpoint:
             return
         if batches.position()["digest"] != state["data"]["digest"] and not self.accepts_changes:
-            sentence = OTHER_TRAINING.format(f"reads other samples in step {self._target}")
+            sentence = OTHER_TRAINING.format(f"reads different samples in step {self._target}")
             raise ClusterError(f"{sentence}. To continue with this order, add --resume-changed", ExitCode.CONFIG)
         own_seed, generators = state["random"]
         if own_seed == batches.own_seed:  # the other peers need different noise

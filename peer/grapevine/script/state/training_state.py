@@ -1,4 +1,4 @@
-"""The state of a training, which a machine that joins late copies from another one."""
+"""The state of a training, which a peer that joins late copies from another one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from grapevine.script.state.scope import join_scope
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]
 
-#: A loop can make so many more steps than the machine whose schedule it has copied. OneCycleLR refuses steps after its last one.
+#: A loop can take this many more steps than the peer whose schedule it has copied. OneCycleLR refuses steps after its last one.
 SPARE_STEPS: Final = 8
 
 
@@ -38,7 +38,9 @@ def read_state(
     """Return the state of these optimizers and their models. The tensors are not copied, and constant ones are left out
     (constants.py). Raises StateError.
 
-    is_whole: also return the other weights in this process (`untrained_weights`). Those passed to `grapevine.join` always count."""
+    Args:
+        is_whole: Also return the other weights in this process (`untrained_weights`). Those passed to `grapevine.join` always count.
+    """
     everything = _all_parameters(optimizers)
     return {
         "optimizers": [
@@ -60,8 +62,8 @@ def restore_state(
     """Copy the state into these optimizers and their models. Raises StateError, before anything has changed."""
     if len(state["optimizers"]) != len(optimizers):
         raise StateError(
-            f"this script has {len(optimizers)} optimizers, and that of the other machine has {len(state['optimizers'])}; "
-            "run the same script on all machines"
+            f"this script has {len(optimizers)} optimizers, but the other peer's has {len(state['optimizers'])}; run the same "
+            "script on all peers"
         )
     everything = _all_parameters(optimizers)
     pairs = []
@@ -101,14 +103,13 @@ def _has_shape(tensor: Tensor, saved: Saved) -> bool:
 def _check_shapes(own: Sequence[Tensor], others: Sequence[Saved]) -> None:
     if len(own) != len(others):
         raise StateError(
-            f"the model has {len(own)} parameters and buffers here, and {len(others)} on the other machine; run the same script on all "
-            "machines"
+            f"the model has {len(own)} parameters and buffers here, and {len(others)} on the other peer; run the same script on all peers"
         )
     for number, (tensor, other) in enumerate(zip(own, others, strict=True)):
         if isinstance(other, Tensor) and tensor.shape != other.shape:
             raise StateError(
-                f"parameter {number} has the shape {[*tensor.shape]} here, and {[*other.shape]} on the other machine; run the same script "
-                "with the same options on all machines"
+                f"parameter {number} has the shape {[*tensor.shape]} here, and {[*other.shape]} on the other peer; run the same "
+                "script with the same options on all peers"
             )
 
 

@@ -1,7 +1,8 @@
-"""The gradients of a fast-forward.
+"""Placeholder gradients for the steps that a peer skips while it fast-forwards to catch up with the run.
 
 A skipped backward pass only records which parameters have a gradient. If the script reads `.grad`, it gets an ordinary tensor of zeros,
-which later steps reuse. Optimizers and torch's other functions do not count as readers (shortcuts.py)."""
+which later steps reuse. Optimizers and torch's gradient utilities do not trigger this allocation (shortcuts.py).
+"""
 
 from __future__ import annotations
 
@@ -29,12 +30,18 @@ _set_grad: Final = GRAD.__set__
 
 
 class _Zeros:
-    """A gradient that is zero at present. owner: its parameter."""
+    """A reusable all-zero gradient.
+
+    Attributes:
+        owner: A weak reference to its parameter.
+    """
 
     __slots__ = ("memory", "owner", "storage", "tensor", "version")
 
     def __init__(self, tensor: Tensor, owner: weakref.ref[Tensor] | None = None) -> None:
-        self.tensor, self.version, self.owner = tensor, version_of(tensor), owner
+        self.tensor = tensor
+        self.version = version_of(tensor)
+        self.owner = owner
         self.storage = tensor.untyped_storage()  # keeps `memory` valid
         self.memory = storage_id(self.storage)
 
@@ -44,9 +51,13 @@ class _Zeros:
 
 
 class Placeholders:
-    """It replaces `Parameter.grad` by a property while gradients are deferred, or while there is an observer.
+    """Allocates zero gradients lazily, and reports accesses to `.grad` to an observer.
 
-    is_used: whether a fast-forward has skipped a call or a backward pass since the last `clear`."""
+    `Parameter.grad` is replaced by a property while an allocation is deferred or an observer is set.
+
+    Attributes:
+        is_used: Whether a fast-forward skipped a forward or backward pass since the last `clear`.
+    """
 
     def __init__(self) -> None:
         self.is_used = False
@@ -58,12 +69,12 @@ class Placeholders:
         self._is_hidden = self._has_property = False
 
     def observe(self, observer: Callable[[], object] | None) -> None:
-        """Call this function before each access to the gradient of a parameter."""
+        """Set the function to call before each access to a parameter's gradient. None removes it."""
         self._observer = observer
         self._update_property()
 
     def assign(self, parameters: Sequence[Tensor], *, is_eager: bool) -> None:
-        """Give a gradient to each parameter that has none. is_eager: allocate it now, because a read could pass unnoticed."""
+        """Give a placeholder to each parameter without a gradient. Use `is_eager` to allocate now if reads can't be intercepted."""
         self.is_used = True
         self._deferred.update(map(id, parameters))
         if is_eager or not all(issubclass(kind, nn.Parameter) for kind in set(map(type, parameters))):
@@ -84,10 +95,14 @@ class Placeholders:
 
     def clear(self) -> None:
         """Forget all placeholders. Those that are allocated become ordinary gradients."""
-        self.is_used, self._deferred, self._zeros, self._versions = False, set(), {}, {}
+        self.is_used = False
+        self._deferred = set()
+        self._zeros = {}
+        self._versions = {}
         self._update_property()
 
     def deferred(self, parameters: Sequence[Tensor]) -> list[Tensor]:
+        """Return the parameters whose placeholder is not allocated yet."""
         self._notify()
         return [each for each in parameters if id(each) in self._deferred]
 
@@ -100,7 +115,10 @@ class Placeholders:
         """Return (the parameters with an allocated placeholder, those with another gradient)."""
         skipped, others = list[Tensor](), list[Tensor]()
         for each in self.allocated(parameters):
-            (skipped if self.is_zero(_get_grad(each)) else others).append(each)
+            if self.is_zero(_get_grad(each)):
+                skipped.append(each)
+            else:
+                others.append(each)
         return skipped, others
 
     def is_zero(self, gradient: Tensor) -> bool:
@@ -113,7 +131,8 @@ class Placeholders:
         gradients = [(each, _get_grad(each)) for each in self.allocated(parameters)]
         for each, _ in gradients:
             _set_grad(each, None)
-        was_hidden, self._is_hidden = self._is_hidden, True
+        was_hidden = self._is_hidden
+        self._is_hidden = True
         self._update_property()
         try:
             yield
@@ -125,7 +144,8 @@ class Placeholders:
 
     def remember(self, parameter: Tensor) -> None:
         """Record that the gradient of a parameter is zero."""
-        self._forget(key := id(parameter))
+        key = id(parameter)
+        self._forget(key)
         gradient = _get_grad(parameter)
         if type(gradient) is Tensor and has_storage(gradient) and not gradient.is_inference():
             self._zeros[key] = _Zeros(gradient, weakref.ref(parameter, lambda _: self._forget(key)))
@@ -136,12 +156,15 @@ class Placeholders:
             self._versions.pop(id(zeros.tensor), None)
 
     def _allocate(self, parameter: Tensor) -> None:
-        if (key := id(parameter)) not in self._deferred:
+        """Materialize a deferred gradient. Reuse the previous zeros unless the script changed them or still holds them."""
+        key = id(parameter)
+        if key not in self._deferred:
             return
         self._deferred.remove(key)
         if _get_grad(parameter) is not None:
             return
-        if (zeros := self._zeros.get(key)) is not None and zeros.usage() == self._unused:
+        zeros = self._zeros.get(key)
+        if zeros is not None and zeros.usage() == self._unused:
             with suppress(RuntimeError):  # the parameter may have another device, type or shape now
                 _set_grad(parameter, zeros.tensor)
                 return
@@ -152,6 +175,7 @@ class Placeholders:
     # the property
 
     def _update_property(self) -> None:
+        """Install or remove the `Parameter.grad` property, depending on whether it is needed."""
         is_needed = self._observer is not None or (bool(self._deferred) and not self._is_hidden)
         if is_needed and not self._has_property:
             nn.Parameter.grad = property(self._get, self._set, lambda each: self._set(each, None))  # type: ignore[assignment]
