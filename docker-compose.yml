@@ -6,7 +6,7 @@ x-logging: &logging
   driver: json-file
   options: {max-size: 10m, max-file: "3"}
 
-# The security settings of all containers.
+# The security settings for all containers.
 x-confined: &confined
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -56,7 +56,7 @@ x-peer: &peer
     interval: 10s
     timeout: 5s
     retries: 3
-    start_period: 300s # on a busy machine, all peers together need minutes to import PyTorch
+    start_period: 300s # on a busy host, all peers together need minutes to import PyTorch
     start_interval: 2s
   # A peer restarts after a crash. It does not restart after it was stopped or has reached its limit.
   restart: on-failure
@@ -66,7 +66,7 @@ x-script: &script
   <<: *confined
   entrypoint: [tini, --, python, -P, -m, grapevine_docker.script, script, "7000", "9100"]
   command: []
-  # docker/script.py needs these rights only to become the owner of the folder, and tini needs KILL to send signals to this user.
+  # docker/script.py needs these capabilities only to switch to the folder's owner, and tini needs KILL to send signals to this user.
   user: "0:0"
   cap_add: [SETUID, SETGID, KILL]
   read_only: false # scripts download models and data to /tmp, which is their home
@@ -185,7 +185,7 @@ services:
       resources:
         limits: {cpus: "0.2", memory: 64m, pids: 16}
 
-  # Injects the faults of docker/chaos.txt into the peers. A CONTAINER WITH THE ENGINE'S SOCKET HAS ROOT RIGHTS ON THE HOST. So this
+  # Injects the faults of docker/chaos.txt into the peers. A CONTAINER WITH THE ENGINE'S SOCKET HAS ROOT ACCESS TO THE HOST. So this
   # service starts only with its own profile.
   chaos:
     <<: *confined

@@ -38,7 +38,7 @@ RUN PYTHONPATH=/opt/grapevine /opt/venv/bin/python -m grapevine up --peers 2 --m
 
 FROM ${PYTHON_IMAGE}
 LABEL org.opencontainers.image.title="grapevine" \
-      org.opencontainers.image.description="Peer-to-peer training for PyTorch, in which no machine waits for a slow one" \
+      org.opencontainers.image.description="Peer-to-peer training for PyTorch, in which no peer waits for a straggler" \
       org.opencontainers.image.licenses="Apache-2.0"
 ENV PATH=/opt/grapevine/bin:/opt/venv/bin:$PATH PYTHONPATH=/opt/grapevine \
     PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 HOME=/tmp MPLCONFIGDIR=/tmp/matplotlib
@@ -56,7 +56,7 @@ RUN install -d -o 10001 -g 10001 /models /checkpoints /secret /token && ln -s do
 # Compile what `grapevine run` and the optimizer of a script import.
 RUN python -c "import sys; sys.dont_write_bytecode = False; \
 import grapevine.launch.sessions.loop_daemon, grapevine.script.script_process, torch._dynamo"
-# Further packages for the user's script, separated by spaces. They must fit the installed PyTorch.
+# Additional packages for the user's script, separated by spaces. They must fit the installed PyTorch.
 ARG PACKAGES
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ARG PIP_INDEX_URL

@@ -146,7 +146,7 @@ class Engine:
         body = {"Cmd": ["sh", "-c", "kill -9 -1 2>&- || echo none"], "AttachStdout": True, "AttachStderr": True}
         command = self._request("POST", f"/containers/{container}/exec", body)
         if b"none" in self._request("POST", f"/exec/{command['Id']}/start", {"Detach": False}):
-            raise ChaosError("its container has only its first process, which can't be killed from inside")
+            raise ChaosError("the container runs only its init process, which can't be killed from inside")
 
     def pause(self, container: str) -> Callable[[], None]:
         """Freeze all processes of a container. Return a function that lets them continue."""

@@ -63,7 +63,7 @@ def script_words(text: str) -> list[str]:
     if not words:
         raise join.CannotJoin(join.CONFIG, "SCRIPT is not set; write SCRIPT=train.py docker compose up")
     if words[0].endswith(".py") and not Path(words[0]).exists():
-        cure = "the containers see only the current folder, or SCRIPT_FOLDER; write the path from there"
+        cure = "the containers mount only the current folder, or SCRIPT_FOLDER; use a path relative to it"
         raise join.CannotJoin(join.CONFIG, f"SCRIPT: there is no script {words[0]}; {cure}")
     return words
 
@@ -102,7 +102,7 @@ class Container:
             elif time.monotonic() > hopeful_at + DESERTED_SECONDS and process.poll() is None:
                 process.terminate()
                 process.wait()
-                raise join.CannotJoin(join.ABSENT, f"{self._names[0]} has ended before this container could join it")
+                raise join.CannotJoin(join.ABSENT, f"{self._names[0]} exited before this container could join it")
         code = process.wait()
         with suppress(ProcessLookupError):  # a killed command leaves its script behind
             os.killpg(process.pid, signal.SIGKILL)

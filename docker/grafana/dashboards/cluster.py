@@ -67,14 +67,14 @@ def _now() -> Section:
         [
             stat_panel(
                 "Peers training",
-                "Number of peers that train, or that rest because the steps are faster without them.",
+                "Number of peers that are training, including those left idle because steps are faster without them.",
                 Query(f"{TRAINING} or vector(0)"),
                 unit="none",
                 decimals=0,
             ),
             stat_panel(
                 "Peers missing",
-                "Number of peers of the run that do not train, or that Prometheus cannot reach.",
+                "Number of peers that are not training, or that Prometheus cannot reach.",
                 Query(f'max(sum by (peer) (grapevine_peers{{run="$run",state!="left"}})) - ({TRAINING} or vector(0))'),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),
@@ -82,7 +82,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Alerts",
-                "Number of alerts that fire now for this run. docs/guides/monitoring.md explains what to do.",
+                "Number of firing alerts for this run. docs/guides/monitoring.md has the runbooks.",
                 Query('count(ALERTS{alertstate="firing",run="$run"}) or vector(0)'),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),
@@ -90,14 +90,14 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Train loss",
-                "Loss of the samples of the last 32 rounds, mean over the peers.",
+                "Training loss over the last 32 rounds, averaged over the peers.",
                 Query(f"avg(grapevine_train_loss{{{SELECTOR}}})"),
                 unit="none",
                 decimals=3,
             ),
             stat_panel(
                 "Samples per second",
-                "Samples of all peers whose gradients were applied to a model.",
+                "Total throughput. Only samples whose gradients were applied count.",
                 Query(applied_samples(SELECTOR)),
                 unit="short",
             ),
@@ -108,8 +108,8 @@ def _now() -> Section:
                 unit="short",
             ),
             stat_panel(
-                "Idle share",
-                "Share of time in which the peers had nothing to compute.",
+                "Idle time",
+                "Fraction of time in which the peers had nothing to compute.",
                 Query(idle(SELECTOR)),
                 unit="percentunit",
                 thresholds=steps(GREEN, (0.2, YELLOW), (0.5, RED)),
@@ -151,7 +151,7 @@ def _peers() -> Section:
                 Query(f"max by (peer) (grapevine_idle_ratio{{{SELECTOR}}})", "idle", unit="percentunit", decimals=0),
                 Query(
                     mean("grapevine_staleness_updates", SELECTOR, "peer"),
-                    "gradient age (updates)",
+                    "staleness (updates)",
                     unit="none",
                     decimals=2,
                 ),
@@ -168,15 +168,15 @@ def _learning() -> Section:
         [
             time_series(
                 "Train loss",
-                "Loss of the samples of each peer's last 32 rounds. If one peer stays above the others, its data are harder, or it does "
-                "not exchange models.",
+                "Training loss of each peer over its last 32 rounds. A peer that stays above the others has harder data (non-IID), or is "
+                "not exchanging models.",
                 Query(f"grapevine_train_loss{{{SELECTOR}}}", "peer {{peer}}"),
                 unit="none",
                 logarithmic=True,
             ),
             time_series(
                 "Samples per second",
-                "Samples whose gradients were applied to a model, by peer. The band of a slow peer is thin.",
+                "Throughput of each peer. Only samples whose gradients were applied count. A straggler has a thin band.",
                 Query(applied_samples(SELECTOR, "peer"), "peer {{peer}}"),
                 unit="short",
                 stacked=True,
@@ -200,8 +200,7 @@ def _progress() -> Section:
             ),
             bar_gauge(
                 "Slowness",
-                "Seconds that a peer computes for one sample, divided by the median of all peers. Measured over one minute. The alert "
-                "GrapevineStraggler fires above 2.",
+                "Compute time per sample, relative to the median peer, over the last minute. GrapevineStraggler fires above 2.",
                 Query(f"run_peer:grapevine_slowness:ratio_rate1m{{{SELECTOR}}}", "peer {{peer}}"),
                 unit="suffix:x",
                 thresholds=steps(GREEN, (1.5, YELLOW), (2, RED)),
@@ -258,11 +257,11 @@ def _links() -> AnyPanel:
 
 def _time() -> Section:
     return Section(
-        "Use of time",
+        "Time breakdown",
         [
             time_series(
-                "Share of wall time",
-                "Shares of the time of all peers. computing: until a peer has finished its batch, or the round closes. waiting: from then "
+                "Fraction of wall time",
+                "Fractions of the time of all peers. computing: until a peer has finished its batch, or the round closes. waiting: from then "
                 "until the round closes. exchanging: from then until all exchanges have ended. mixing: other steps of the algorithm.",
                 Query(
                     share("grapevine_activity_seconds_total", SELECTOR, "activity"),
@@ -273,8 +272,8 @@ def _time() -> Section:
                 most=1,
             ),
             time_series(
-                "Idle share",
-                "Share of time in which a peer had nothing to compute.",
+                "Idle time",
+                "Fraction of time in which a peer had nothing to compute.",
                 Query(
                     idle(SELECTOR, "peer"),
                     "peer {{peer}}",
@@ -299,8 +298,8 @@ def _failures() -> Section:
             ),
             time_series(
                 "Discarded chunks/s",
-                "Parts of a batch whose gradients were not used. redone: computed again after the end of the round. nonfinite: the loss "
-                "or the gradient was NaN or infinite.",
+                "Chunks (micro-batches) whose gradients were discarded. redone: recomputed after the round ended. nonfinite: the loss or "
+                "the gradient was NaN or infinite.",
                 Query(
                     rate("grapevine_chunks_total", f'{SELECTOR},fate=~"redone|nonfinite"', "fate"),
                     "{{fate}}",
@@ -310,7 +309,7 @@ def _failures() -> Section:
             ),
             state_timeline(
                 "Alerts",
-                "Alerts of this run that are pending or fire. docs/guides/monitoring.md explains what to do.",
+                "Pending and firing alerts of this run. docs/guides/monitoring.md has the runbooks.",
                 Query(
                     'max by (alertname) (ALERTS{run="$run"}) or label_replace(vector(0), "alertname", "none", "", "")',
                     "{{alertname}}",
@@ -359,7 +358,7 @@ def _processes() -> Section:
 def _other_algorithms() -> Section:
     """Panels without a meaning if the peers share each batch, because then all have the same model and make the same steps."""
     return Section(
-        "Only with other algorithms than shared-batch",
+        "Algorithms other than shared-batch",
         [
             time_series(
                 "Consensus distance",
@@ -380,7 +379,7 @@ def _other_algorithms() -> Section:
                 names=CLOSE_REASONS,
             ),
             time_series(
-                "Lost model exchanges/s",
+                "Dropped exchanges/s",
                 "Exchanges that failed, by reason. deadline: cancelled by this peer, because it took too long. declined: cancelled by the "
                 "neighbour. suspect: not started, because the neighbour was silent. link_down: no connection.",
                 Query(rate("grapevine_neighbor_missed_payloads_total", SELECTOR, "reason"), "{{reason}}"),
@@ -389,15 +388,15 @@ def _other_algorithms() -> Section:
             ),
             time_series(
                 "First peer to finish a round",
-                "Rounds per second of all peers, by the peer that closed the round first. Machines of equal speed take turns. A slow "
-                "machine is rarely first.",
+                "Rounds per second of all peers, by the peer that closed the round first. Equally fast peers take turns. A straggler is "
+                "rarely first.",
                 Query(rate("grapevine_rounds_closed_first_total", SELECTOR, "closer"), "peer {{closer}}"),
                 unit="short",
                 stacked=True,
             ),
             matrix(
                 "Waiting time",
-                "Share of time in which the peer of the row waited for the peer of the column. A coloured column shows a slow peer.",
+                "Fraction of time in which the peer of the row waited for the peer of the column. A coloured column shows a slow peer.",
                 Query(rate("grapevine_waited_seconds_total", SELECTOR, "peer", "waited_for")),
                 down="peer",
                 across="waited_for",

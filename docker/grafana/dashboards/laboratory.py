@@ -17,7 +17,7 @@ def algorithm_laboratory() -> Dashboard:
     return make_dashboard(
         "grapevine-laboratory",
         "Grapevine / Algorithm laboratory",
-        "A comparison of runs, at the same time or one after the other. Give each run its own name with --run.",
+        "Compares concurrent or consecutive runs. Give each run its own name with --run.",
         [Variable("runs", "Runs with data in the selected time range", "label_values(grapevine_run_info, run)", True)],
         [_runs(), _learning(), _speed(), _rounds(), _staleness(), _traffic()],
     )
@@ -107,7 +107,7 @@ def _learning() -> Section:
         [
             time_series(
                 "Train loss",
-                "Loss of the samples of the last 32 rounds, mean over the peers.",
+                "Training loss over the last 32 rounds, averaged over the peers.",
                 Query(f"avg by (run) (grapevine_train_loss{{{SELECTOR}}})", "{{run}}"),
                 unit="none",
                 width=QUARTER,
@@ -152,7 +152,7 @@ def _speed() -> Section:
         [
             time_series(
                 "Samples per second",
-                "Samples of all peers whose gradients were applied to a model.",
+                "Total throughput. Only samples whose gradients were applied count.",
                 Query(applied_samples(SELECTOR, "run"), "{{run}}"),
                 unit="short",
                 width=QUARTER,
@@ -165,8 +165,8 @@ def _speed() -> Section:
                 width=QUARTER,
             ),
             time_series(
-                "Share of samples used",
-                "Share of the computed samples whose gradients were applied. The others were computed again, or discarded.",
+                "Fraction of samples used",
+                "Fraction of the computed samples whose gradients were applied. The rest were recomputed or discarded.",
                 Query(
                     applied_samples(SELECTOR, "run") + " / " + rate("grapevine_samples_total", SELECTOR, "run"),
                     "{{run}}",
@@ -176,8 +176,8 @@ def _speed() -> Section:
                 most=1,
             ),
             time_series(
-                "Idle share",
-                "Share of time in which the peers had nothing to compute.",
+                "Idle time",
+                "Fraction of time in which the peers had nothing to compute.",
                 Query(
                     idle(SELECTOR, "run"),
                     "{{run}}",
@@ -187,7 +187,7 @@ def _speed() -> Section:
                 most=1,
             ),
             time_series(
-                "Share of wall time",
+                "Fraction of wall time",
                 'How the peers of each run spent their time. The dashboard "Cluster overview" explains the activities.',
                 Query(
                     share("grapevine_activity_seconds_total", SELECTOR, "activity", within=("run",)),
@@ -234,7 +234,7 @@ def _rounds() -> Section:
             ),
             time_series(
                 "Why rounds close",
-                "Share of the rounds of all peers, by reason. quota: this peer finished its batch. word: another peer finished first. "
+                "Fraction of the rounds of all peers, by reason. quota: this peer finished its batch. word: another peer finished first. "
                 "barrier: all peers finished. timeout: no progress.",
                 Query(
                     share("grapevine_rounds_total", SELECTOR, "reason", within=("run",)),
@@ -250,10 +250,10 @@ def _rounds() -> Section:
 
 def _staleness() -> Section:
     return Section(
-        "Gradient age",
+        "Gradient staleness",
         [
             time_series(
-                "Mean gradient age (updates)",
+                "Mean staleness (updates)",
                 "Number of updates of the model between the start of a gradient's computation and its use. Mean over all peers.",
                 Query(
                     mean("grapevine_staleness_updates", SELECTOR, "run"),
@@ -263,9 +263,8 @@ def _staleness() -> Section:
                 width=THIRD,
             ),
             time_series(
-                "Gradient age (updates), 99th percentile",
-                "99 % of the gradients are not older. The value is approximate, because the metric has the buckets 0, 1, 2, 4, 8, 16 and "
-                "32.",
+                "Staleness (updates), 99th percentile",
+                "99 % of the gradients are at most this stale. Estimated from histogram buckets at 0, 1, 2, 4, 8, 16 and 32.",
                 Query(
                     quantile(0.99, "grapevine_staleness_updates", SELECTOR, "run"),
                     "{{run}}",
@@ -274,9 +273,9 @@ def _staleness() -> Section:
                 width=THIRD,
             ),
             time_series(
-                "Use of chunks",
-                "Shares of all computed chunks, which are parts of a batch. finished: used in the same round. carried: used in a later "
-                "round. redone: computed again (--in-flight redo). nonfinite: discarded.",
+                "Chunk outcomes",
+                "Fraction of the chunks (micro-batches) with each outcome. finished: applied in the same round. carried: applied in a "
+                "later round. redone: recomputed (--in-flight redo). nonfinite: discarded.",
                 Query(
                     share("grapevine_chunks_total", SELECTOR, "fate", within=("run",)),
                     "{{run}}, {{fate}}",
@@ -306,7 +305,7 @@ def _traffic() -> Section:
                 width=QUARTER,
             ),
             time_series(
-                "Lost model exchanges per round",
+                "Dropped exchanges per round",
                 "Failed exchanges of one peer in one round.",
                 Query(
                     rate("grapevine_neighbor_missed_payloads_total", SELECTOR, "run")
@@ -319,7 +318,7 @@ def _traffic() -> Section:
             ),
             time_series(
                 "Activated matchings",
-                "Only with the algorithm MATCHA: share of the rounds in which each matching was active. In a long run it approaches the "
+                "Only with the algorithm MATCHA: fraction of rounds in which each matching was active. In a long run it approaches the "
                 "probability that `grapevine plan` prints.",
                 Query(
                     f"avg by (run, matching) ({rate('grapevine_matchings_activated_total', SELECTOR, 'run', 'peer', 'matching')}"

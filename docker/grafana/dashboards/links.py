@@ -25,7 +25,7 @@ def links_section(selector: str) -> Section:
             ),
             time_series(
                 "Round-trip times",
-                "Time until the other peer answers a ping. It grows while vectors fill the link.",
+                "Ping time to the other peer. It grows while tensor transfers saturate the link.",
                 Query(f"max by (peer, neighbor) (grapevine_neighbor_round_trip_seconds{{{selector}}})", LINK),
                 unit="s",
             ),

@@ -62,7 +62,7 @@ def _now() -> Section:
         [
             stat_panel(
                 "State",
-                "starting, training, finished or draining (stopping).",
+                "starting, ready, training, resting (idle), finished or draining (shutting down).",
                 Query(f"grapevine_state{{{SELECTOR}}} == 1", "{{state}}"),
                 unit="none",
                 trend=False,
@@ -90,21 +90,21 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Samples per second",
-                "Samples whose gradients were applied to a model.",
+                "Throughput of this peer. Only samples whose gradients were applied count.",
                 Query(applied_samples(SELECTOR)),
                 unit="short",
             ),
             stat_panel(
                 "Slowness",
-                "Seconds that this peer computes for one sample, divided by the median of all peers. Measured over one minute.",
+                "Compute time per sample, relative to the median peer, over the last minute.",
                 Query(f"run_peer:grapevine_slowness:ratio_rate1m{{{SELECTOR}}}"),
                 unit="suffix:x",
                 thresholds=steps(GREEN, (1.5, YELLOW), (2, RED)),
                 decimals=1,
             ),
             stat_panel(
-                "Idle share",
-                "Share of the whole training time in which this peer had nothing to compute.",
+                "Idle time",
+                "Fraction of the whole training time in which this peer had nothing to compute.",
                 Query(f"grapevine_idle_ratio{{{SELECTOR}}}"),
                 unit="percentunit",
                 thresholds=steps(GREEN, (0.2, YELLOW), (0.5, RED)),
@@ -125,7 +125,7 @@ def _rounds() -> Section:
         "Rounds",
         [
             time_series(
-                "Share of wall time",
+                "Fraction of wall time",
                 "How this peer spends its time. computing: until it has finished its batch, or the round closes. waiting: from then until "
                 "the round closes. exchanging: from then until all exchanges have ended. mixing: other steps of the algorithm.",
                 Query(
@@ -152,8 +152,8 @@ def _chunks() -> Section:
         [
             time_series(
                 "Chunks",
-                "Computed chunks per second. A chunk is a part of a batch. finished: used in the same round. carried: used in a later "
-                "round. redone: computed again. nonfinite: discarded, because the loss or the gradient was NaN or infinite.",
+                "Chunks (micro-batches) per second. finished: applied in the same round. carried: applied in a later round. redone: "
+                "recomputed. nonfinite: discarded, because the loss or the gradient was NaN or infinite.",
                 Query(rate("grapevine_chunks_total", SELECTOR, "fate"), "{{fate}}"),
                 unit="short",
                 width=HALF,
@@ -161,7 +161,7 @@ def _chunks() -> Section:
             ),
             time_series(
                 "Trainer",
-                "Shares of time in which the trainer computed, and in which it had nothing to compute.",
+                "Fractions of time in which the trainer computed, and in which it had nothing to compute.",
                 Query(
                     share("grapevine_trainer_seconds_total", SELECTOR, "state"),
                     "{{state}}",
@@ -185,7 +185,7 @@ def _neighbors() -> Section:
                 ["neighbor", "data_plane"],
                 _column("grapevine_neighbor_state", 'state="alive"', "alive", "bool_yes_no"),
                 _column("grapevine_neighbor_round_trip_seconds", "", "round-trip time", "s"),
-                _column("grapevine_neighbor_deadline_seconds", "", "time limit", "s"),
+                _column("grapevine_neighbor_deadline_seconds", "", "timeout", "s"),
                 links={"neighbor": ("This peer", NEIGHBOR_PAGE)},
                 width=HALF,
             ),
@@ -289,8 +289,8 @@ def _process() -> Section:
                 width=HALF,
             ),
             time_series(
-                "Processor",
-                "Number of processor cores in use.",
+                "CPU",
+                "Number of CPU cores in use.",
                 Query(rate("process_cpu_seconds_total", SELECTOR, "peer"), "peer {{peer}}"),
                 unit="none",
                 width=THIRD,
@@ -340,7 +340,7 @@ def _settings() -> Section:
 
 def _other_algorithms() -> Section:
     """Panels without a meaning if the peers share each batch, because then all have the same model and make the same steps."""
-    return Section("Only with other algorithms than shared-batch", [*_round_panels(), *_exchange_panels()])
+    return Section("Algorithms other than shared-batch", [*_round_panels(), *_exchange_panels()])
 
 
 def _round_panels() -> Sequence[AnyPanel]:
@@ -371,7 +371,7 @@ def _round_panels() -> Sequence[AnyPanel]:
             width=THIRD,
         ),
         histogram(
-            "Gradient age (updates)",
+            "Staleness (updates)",
             "Number of updates of the model between the start of a gradient's computation and its use. The colour shows the number of "
             "chunks per second.",
             rate("grapevine_staleness_updates_bucket", SELECTOR, "le"),
@@ -386,7 +386,7 @@ def _exchange_panels() -> Sequence[AnyPanel]:
     return [
         time_series(
             "Waiting time",
-            "Share of time in which this peer waited for each neighbour. waiting: for the end of its batch. exchanging: for its model.",
+            "Fraction of time in which this peer waited for each neighbour. waiting: for its batch to end. exchanging: for its model.",
             Query(waited, "peer {{waited_for}}, {{activity}}"),
             unit="percentunit",
             width=THIRD,
@@ -402,14 +402,14 @@ def _exchange_panels() -> Sequence[AnyPanel]:
             width=THIRD,
         ),
         time_series(
-            "Time limit of exchanges",
+            "Exchange timeout",
             "Time that this peer waits for a neighbour after a round has closed. It adapts to the earlier exchanges.",
             Query(f"grapevine_neighbor_deadline_seconds{{{EDGE_SELECTOR}}}", "peer {{neighbor}}"),
             unit="s",
             width=THIRD,
         ),
         time_series(
-            "Lost model exchanges/s",
+            "Dropped exchanges/s",
             "Exchanges that failed, by neighbour and reason.",
             Query(
                 rate("grapevine_neighbor_missed_payloads_total", EDGE_SELECTOR, "neighbor", "reason"),

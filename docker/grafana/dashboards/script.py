@@ -35,7 +35,7 @@ def script_overview() -> Dashboard:
     return make_dashboard(
         "grapevine-script",
         "Grapevine / Script",
-        "The machines that run one script. When does it end? How much do they gain, and what limits them?",
+        "The peers that run one training script: progress, speedup and bottlenecks.",
         [
             Variable(
                 "run",
@@ -80,7 +80,7 @@ def _now() -> Section:
         [
             stat_panel(
                 "Progress",
-                "Which part of the training is done. It needs Trainer, Lightning, Ignite, or a tqdm bar around the steps.",
+                "Fraction of the training that is complete. Requires Trainer, Lightning, Ignite, or a tqdm bar around the steps.",
                 Query(PROGRESS),
                 unit="percentunit",
                 decimals=0,
@@ -93,15 +93,15 @@ def _now() -> Section:
                 decimals=0,
             ),
             stat_panel(
-                "Gain",
-                "How many times as fast as the fastest machine alone the machines have made the recent steps.",
+                "Speedup",
+                "Speedup of the recent steps over the fastest single machine.",
                 Query(GAIN),
                 unit="suffix:x",
                 decimals=1,
             ),
             stat_panel(
-                "Largest limit",
-                "Why the gain is not larger. The page of a peer and `grapevine top` have the cure. none: the gain is good.",
+                "Bottleneck",
+                "What limits the speedup most. The web page and `grapevine top` suggest a fix. none: the run scales well.",
                 Query(f'topk(1, {LIMIT} > 0) or on () label_replace(vector(0), "limit", "none", "", "")', "{{limit}}"),
                 unit="none",
                 trend=False,
@@ -116,7 +116,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Fast-forwarding",
-                "Number of peers that are behind, and read the results of the others until they have caught up.",
+                "Number of peers that are catching up by replaying the results of the others.",
                 Query(f"count({_in_state('fast_forwarding')}) or vector(0)"),
                 unit="none",
                 thresholds=steps(GREEN, (1, YELLOW)),
@@ -132,8 +132,8 @@ def _now() -> Section:
                 width=TWELFTH,
             ),
             stat_panel(
-                "Differing or alone",
-                "Number of peers that contribute nothing, because they differ, are cut off or are left out.",
+                "Excluded or isolated",
+                "Number of peers that contribute nothing, because they do not match the others, are disconnected, or left the cluster.",
                 Query(f"count({_in_state(*PROBLEMS)}) or vector(0)"),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),
@@ -141,7 +141,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Alerts",
-                "Number of alerts that fire now for this run. docs/guides/monitoring.md explains what to do.",
+                "Number of firing alerts for this run. docs/guides/monitoring.md has the runbooks.",
                 Query(f'count(ALERTS{{alertstate="firing",{RUN}}}) or vector(0)'),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),
@@ -158,27 +158,27 @@ def _machines() -> Section:
 
     numbered = " or ".join(f"{number} * ({_in_state(state)})" for number, state in enumerate(STATES))
     return Section(
-        "Machines",
+        "Peers",
         [
             value_table(
-                "Machines",
-                "Current values of each peer. Rows computed again: how many of its rows the others had to compute.",
+                "Peers",
+                "Current values of each peer. Samples redone: samples of its shards that other peers had to compute.",
                 ["peer", "host", "device"],
                 column(f"max by (peer) (grapevine_round{{{RUN}}})", "step", "none"),
-                column(f"max by (peer) (grapevine_script_part_ratio{{{RUN}}})", "part of each batch", "percentunit"),
+                column(f"max by (peer) (grapevine_script_part_ratio{{{RUN}}})", "shard size", "percentunit"),
                 column(applied_samples(RUN, "peer"), "samples per second", "short"),
                 column(idle(RUN, "peer"), "idle", "percentunit"),
-                column(_by_owner(f"sum by (owner) ({ROWS}{{{RUN}}})"), "rows computed again", "short"),
+                column(_by_owner(f"sum by (owner) ({ROWS}{{{RUN}}})"), "samples redone", "short"),
             ),
             state_timeline(
                 "States",
-                "The state of each script. docs/guides/monitoring.md explains the states. A gap: Prometheus has not reached the peer.",
+                "The state of each script; see docs/guides/monitoring.md. A gap means that Prometheus could not reach the peer.",
                 Query(_named(f"max by (peer) ({numbered})"), MACHINE),
                 {str(number): (text, COLORS.get(state, BLUE)) for number, (state, text) in enumerate(STATES.items())},
             ),
             time_series(
-                "Rows computed again per second",
-                "Rows of each peer that another one had to compute, because their owner was late, lost or wrong.",
+                "Samples redone per second",
+                "Samples that other peers had to recompute, by the peer whose result was late, missing or wrong.",
                 Query(_named(_by_owner(rate(ROWS, RUN, "owner"))), MACHINE),
                 unit="short",
             ),
@@ -195,16 +195,16 @@ def _speed() -> Section:
         "Speed",
         [
             time_series(
-                "Gain",
-                "How many times as fast as the fastest machine alone the machines make the steps, and how many of them train.",
-                Query(GAIN, "gain"),
+                "Speedup",
+                "Speedup over the fastest single machine, and the number of peers that are training.",
+                Query(GAIN, "speedup"),
                 Query(f"count({_in_state('training')})", "peers"),
                 unit="none",
                 width=THIRD,
             ),
             time_series(
-                "Limits of the gain",
-                "Number of peers that measure this as the largest limit. Empty while the gain is good.",
+                "Bottlenecks",
+                "Number of peers that report each bottleneck as their largest. Empty while the run scales well.",
                 Query(f"{LIMIT} > 0", "{{limit}}"),
                 unit="none",
                 width=THIRD,
@@ -212,16 +212,17 @@ def _speed() -> Section:
                 names=LIMITS,
             ),
             time_series(
-                "Part of each batch",
-                "Which part of the largest call of the model each peer computes. 100 % for all peers: they share nothing.",
+                "Shard size",
+                "Fraction of the batch that each peer computes in the largest forward pass. 100 % on all peers means that nothing is "
+                "sharded.",
                 Query(_named(f"max by (peer) (grapevine_script_part_ratio{{{RUN}}})"), MACHINE),
                 unit="percentunit",
                 width=THIRD,
                 most=1,
             ),
             time_series(
-                "Where the time goes",
-                "The measured parts of the recent time of all peers. Only with shared calls.",
+                "Time breakdown",
+                "How all peers spent their recent time. Default engine only.",
                 Query(share(SECONDS, RUN, "part"), "{{part}}"),
                 unit="percentunit",
                 stacked=True,
@@ -229,8 +230,8 @@ def _speed() -> Section:
                 names=TIME_PARTS,
             ),
             time_series(
-                "Time since the start",
-                "The same parts since the start of the command, as the mean of the peers.",
+                "Cumulative time breakdown",
+                "Time per category since the command started, averaged over the peers.",
                 Query(f"avg by (part) ({SECONDS}{{{RUN}}})", "{{part}}"),
                 unit="s",
                 stacked=True,
@@ -249,7 +250,7 @@ def _training() -> Section:
         [
             time_series(
                 "Train loss",
-                "Loss of the recent steps, if the script passes a single number to `backward`.",
+                "Loss of the recent steps, if the script calls `backward` on a scalar.",
                 Query(f"avg({_of_training('grapevine_train_loss')} > -Inf)", "loss"),
                 unit="none",
                 width=THIRD,
@@ -257,7 +258,7 @@ def _training() -> Section:
             ),
             time_series(
                 "Steps behind",
-                "How many steps a peer that fast-forwards is behind the foremost one. 0 for the other peers.",
+                "Number of steps by which a fast-forwarding peer trails the most advanced peer. 0 for all other peers.",
                 Query(_named(f"(scalar(max({step})) - {step}) * {is_behind}"), MACHINE),
                 unit="none",
                 width=THIRD,
@@ -280,23 +281,23 @@ def _sites() -> Section:
         return time_series(title, f"{description} Only with --partition own.", query, unit=unit, width=THIRD)
 
     return Section(
-        "Sites with private data",
+        "Federated training: missing sites",
         [
             panel(
                 "Missing now",
-                "Duration of the present absence of each site.",
+                "Duration of each site's current absence.",
                 "grapevine_script_site_absence_seconds",
                 "s",
             ),
             panel(
                 "Time without a site",
-                "For how long its data were missing, in all.",
+                "Total training time without each site's data.",
                 "grapevine_script_site_missing_seconds_total",
                 "s",
             ),
             panel(
                 "Steps without a site",
-                "How many steps lack its data.",
+                "Total number of steps without each site's data.",
                 "grapevine_script_site_missing_steps_total",
                 "none",
             ),

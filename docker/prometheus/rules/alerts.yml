@@ -25,11 +25,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Run {{ $labels.run }} has disappeared
-          description: Prometheus reaches none of its peers, and the run has not ended in order.
+          summary: Run {{ $labels.run }} disappeared
+          description: Prometheus reaches none of its peers, and the run did not shut down cleanly.
           runbook: docs/guides/monitoring.md#grapevinerunlost
 
-      # A peer is missing in the view of the others. This also detects a peer whose process starts again and again.
+      # A peer is missing in the view of the others. This also detects a peer whose process is in a restart loop.
       - alert: GrapevinePeerMissing
         expr: max by (run) (sum by (run, peer) (grapevine_peers{state=~"suspect|absent"})) > 0
         for: 5m
@@ -40,7 +40,7 @@ groups:
           description: 'Peers that have been missing for five minutes: {{ $value }}.'
           runbook: docs/guides/monitoring.md#grapevinepeermissing
 
-      # Peers try again and again to connect. Refusals during a restart end within seconds.
+      # Peers keep retrying the connection. Refusals during a restart end within seconds.
       - alert: GrapevinePeerRefused
         expr: sum by (run, field) (increase(grapevine_refused_links_total[2m])) > 0
         for: 3m
@@ -95,7 +95,7 @@ groups:
           severity: critical
         annotations:
           summary: Peers of run {{ $labels.run }} can't reach each other
-          description: 'Peers that train, although a neighbour has lost them: {{ $value }}.'
+          description: 'Peers that are still training, but unreachable from a neighbour: {{ $value }}.'
           runbook: docs/guides/monitoring.md#grapevinerunsplit
 
       # A script whose weights differ first copies those of the others, and then takes part again.
@@ -108,7 +108,7 @@ groups:
           severity: warning
         annotations:
           summary: Peer {{ $labels.peer }} of run {{ $labels.run }} on {{ $labels.host }} contributes nothing
-          description: Its script differs from the others, or could not stay in the cluster. Its terminal and the page have the reason.
+          description: It does not match the other peers, or had to leave the cluster. Its output and the web page give the reason.
           runbook: docs/guides/monitoring.md#grapevinescriptleftout
 
       # A peer that is cut off lacks all other sites, so its view counts only if there is no other one.
@@ -125,7 +125,7 @@ groups:
           severity: critical
         annotations:
           summary: Run {{ $labels.run }} trains without the data of peer {{ $labels.site }}
-          description: They have been missing for {{ $value | humanizeDuration }}. The model forgets them unless this site returns.
+          description: The site has been missing for {{ $value | humanizeDuration }}. The model forgets its data unless it rejoins.
           runbook: docs/guides/monitoring.md#grapevinesitemissing
 
       # The distance always grows in the first minutes, so the alert compares it with its value five minutes earlier. The second condition
@@ -168,5 +168,5 @@ groups:
           severity: warning
         annotations:
           summary: Peer {{ $labels.peer }} of run {{ $labels.run }} discards gradients with NaN or infinity
-          description: 'The loss or the gradient was NaN or infinite. Discarded parts of batches in the last five minutes: {{ $value | printf "%.0f" }}.'
+          description: 'The loss or the gradient was NaN or infinite. Micro-batches discarded in the last five minutes: {{ $value | printf "%.0f" }}.'
           runbook: docs/guides/monitoring.md#grapevinenonfinitechunks

@@ -6,7 +6,7 @@ groups:
       - record: run_peer:grapevine_rounds:rate1m
         expr: sum by (run, peer) (rate(grapevine_rounds_total[1m]))
 
-      # A peer that ends in order waits up to 7 s for one more scrape. So the last value of such a run is 0. With rarer scrapes, there is none.
+      # A peer that exits cleanly waits up to 7 s for one more scrape. So the last value of such a run is 0. With rarer scrapes, there is none.
       - record: run:grapevine_state:training
         expr: sum by (run) (grapevine_state{state=~"training|resting"} and count_over_time(grapevine_state[1m]) > 8)
 
@@ -18,7 +18,7 @@ groups:
       - record: run_peer:grapevine_samples:rate1m
         expr: sum by (run, peer) (rate(grapevine_samples_total{fate="applied"}[1m]))
 
-      # Seconds of computation for each sample whose gradient was applied. Resting peers have no value, so they do not change the median.
+      # Seconds of computation for each sample whose gradient was applied. Idle peers have no value, so they do not change the median.
       - record: run_peer:grapevine_sample_seconds:rate1m
         expr: |
           sum by (run, peer) (rate(grapevine_trainer_seconds_total{state="computing"}[1m]))

@@ -214,7 +214,7 @@ def _of_sites(read: Callable[[Absence], float]) -> Callable[[MeteredPeer], Value
 #: All metrics by section.
 SECTIONS: Final[dict[str, list[Metric]]] = {"Training": metrics_of(PeerSummary)}
 
-SECTIONS["What runs"] = [
+SECTIONS["Run information"] = [
     Metric(
         "grapevine_build_info",
         "The versions of this peer's software",
@@ -235,9 +235,9 @@ SECTIONS["What runs"] = [
         "grapevine_state",
         "1 for the current state of this peer, 0 for the other states",
         {
-            "state": "starting, ready, training, resting, finished, draining. Ready: the peer waits for the start of the training. "
-            "Resting: the other peers make the steps without this one, because that is faster. Finished: its last round is over, but it "
-            "still answers other peers. Draining: it closes its connections and exits"
+            "state": "starting, ready, training, resting, finished, draining. Ready: waiting for training to start. Resting: idle, "
+            "because steps are faster without this peer. Finished: done training, but still serving other peers. Draining: "
+            "closing connections before it exits"
         },
         read=lambda peer: _chosen(peer.state(), (*(state.name.lower() for state in State), "resting")),
     ),
@@ -247,63 +247,65 @@ SECTIONS["Scripts"] = [
     Metric(
         "grapevine_script_info",
         "Where the script of this peer runs",
-        {"host": "name of the computer", "device": "where the trained parameters are; absent before the first step"},
+        {"host": "host name", "device": "device of the trained parameters; absent before the first step"},
         read=_of_script(lambda script: {(script.host, script.device): 1}),
     ),
     Metric(
         "grapevine_script_state",
         "1 for the current state of the script, 0 for the other states",
-        {"state": f"{', '.join(STATES)}. The guide on monitoring explains them"},
+        {"state": f"{', '.join(STATES)}. The monitoring guide explains them"},
         read=_of_script(lambda script: _chosen(script.state, STATES)),
     ),
     Metric(
         "grapevine_script_part_ratio",
-        "Which part of the largest call of the model, or of each batch, this peer computes. 1 on all peers: they share nothing",
+        "Shard size: the fraction of the batch that this peer computes (in the largest forward pass, with the default engine). 1 on all "
+        "peers means that nothing is sharded",
         read=_of_script(lambda script: script.part),
     ),
     Metric(
         "grapevine_script_gain_limit",
-        "1 for the largest limit of grapevine_gain_ratio, 0 for the others. All are 0 if the gain is at least 75 % of the number of peers",
+        "1 for the main bottleneck, 0 for the others. All are 0 if the speedup (grapevine_gain_ratio) is at least 75 % of the number of "
+        "peers",
         {"limit": ", ".join(f"{name} ({text})" for name, text in LIMITS.items())},
         read=_of_script(lambda script: _chosen(script.limit, LIMITS)),
     ),
     Metric(
         "grapevine_script_seconds_total",
-        "Where the time of the script has gone. The parts add up to the time since the start of its command. Only with shared calls",
+        "Time breakdown of the script. The categories sum to the time since the command started. Default engine only",
         {"part": ", ".join(f"{name} ({text})" for name, text in TIME_PARTS.items())},
         read=_of_script(lambda script: dict(script.time_parts) or None),
     ),
     Metric(
         "grapevine_script_recomputed_rows_total",
-        "Rows that this peer has computed for another one, which was late, lost or wrong",
+        "Samples that this peer recomputed because another peer's result was late, missing or wrong",
         {"owner": "id of that peer"},
         read=_recomputed,
     ),
     Metric(
         "grapevine_script_progress_ratio",
-        "Which part of the training is done. Only with Trainer, Lightning, Ignite, or a tqdm bar around the steps",
+        "Fraction of the training that is complete. Requires Trainer, Lightning, Ignite, or a tqdm bar around the steps",
         read=_of_script(lambda script: script.progress if script.counter else None),
     ),
     Metric(
         "grapevine_script_remaining_seconds",
-        "An estimate of the seconds until the end of the training, from its recent progress",
+        "Estimated seconds until training ends, based on recent progress",
         read=_of_script(lambda script: None if math.isnan(script.seconds_left) else script.seconds_left),
     ),
     Metric(
         "grapevine_script_site_absence_seconds",
-        "Duration of the present absence of a site's data from the training; 0 while it takes part. Only with --partition own",
+        "Duration of a site's current absence from federated training; 0 while it participates. Only with --partition own",
         _SITE,
         read=_of_sites(lambda absence: absence.last_seconds if absence.cause else 0.0),
     ),
     Metric(
         "grapevine_script_site_missing_seconds_total",
-        "Seconds in which the training has gone on without the data of a site. Only with --partition own",
+        "Seconds of training without a site's data. Only with --partition own",
         _SITE,
         read=_of_sites(lambda absence: absence.seconds),
     ),
     Metric(
         "grapevine_script_site_missing_steps_total",
-        "Steps that the training has made without the data of a site. Only with --partition own",
+        "Training steps without a site's data. Only with --partition own",
         _SITE,
         read=_of_sites(lambda absence: absence.steps),
     ),
@@ -345,26 +347,27 @@ SECTIONS["Rounds"] = [
 SECTIONS["Work"] = [
     Metric(
         "grapevine_chunks_total",
-        "Computed chunks (parts of a batch), by the use of their gradients",
+        "Computed chunks (micro-batches), by outcome",
         {
-            "fate": "finished, carried, redone, nonfinite. Finished: the gradient of the chunk was used in the round in which its "
-            "computation began. Carried: used in a later round. Redone: dropped, and computed again. Nonfinite: dropped, because the loss "
-            "or the gradient is NaN or infinite"
+            "fate": "finished, carried, redone, nonfinite. Finished: applied in the round in which the chunk started. Carried: applied in "
+            "a later round. Redone: discarded and recomputed. Nonfinite: discarded, because the loss or the gradient was NaN or "
+            "infinite"
         },
         read=lambda peer: {fate: peer.fates.get(fate, 0) for fate in ("finished", "carried", "redone", "nonfinite")},
     ),
     Metric(
         "grapevine_samples_total",
-        "Computed samples, and whether their gradients were used",
+        "Computed samples, by outcome. The rate of applied samples is the throughput",
         {
-            "fate": "applied, redone, nonfinite, dropped, abandoned. Applied: the gradient has changed the model. Redone, nonfinite: as "
-            "in grapevine_chunks_total. Dropped: the parameter server did not use it. Abandoned: the training ended first"
+            "fate": "applied, redone, nonfinite, dropped, abandoned. Applied: the gradient updated the model. Redone: discarded and "
+            "recomputed. Nonfinite: the loss or the gradient was NaN or infinite. Dropped: the parameter server did not use it. "
+            "Abandoned: training ended first"
         },
         read=_samples,
     ),
     Metric(
         "grapevine_staleness_updates",
-        "Age of each gradient when it changes the model, as the number of model updates since its computation began",
+        "Gradient staleness: the number of model updates between starting to compute a gradient and applying it",
         buckets=(0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0),
     ),
     Metric(
@@ -415,13 +418,13 @@ SECTIONS["Time"] = [
     ),
     Metric(
         "grapevine_trainer_seconds_total",
-        "Seconds in which this peer computed gradients, and in which it did not",
+        "Seconds that this peer spent computing gradients, and idle",
         {"state": "computing, idle"},
         read=lambda peer: {"computing": peer.measure().computing, "idle": peer.measure().idle},
     ),
     Metric(
         "grapevine_idle_ratio",
-        "Share of the training time in which this peer computed no gradients",
+        "Fraction of the training time in which this peer computed no gradients",
         read=lambda peer: peer.measure().idle_fraction,
     ),
     Metric(
@@ -440,7 +443,7 @@ SECTIONS["Time"] = [
     ),
     Metric(
         "grapevine_loop_lag_seconds",
-        "Seconds by which this peer reacts late to messages, because its event loop is busy. Measured ten times a second",
+        "Event loop lag in seconds, which delays this peer's responses. Sampled ten times a second",
         buckets=_LAG_SECONDS,
     ),
 ]
@@ -448,7 +451,7 @@ SECTIONS["Time"] = [
 SECTIONS["Neighbours and membership"] = [
     Metric(
         "grapevine_neighbor_info",
-        "How this peer and a neighbour send vectors to each other",
+        "The transport for tensors between this peer and a neighbour",
         {**_NEIGHBOR, "data_plane": "grpc (over the network) or local (through shared memory)"},
         read=lambda peer: {(j, peer.traffic[j].data_plane): 1 for j in peer.neighbors if j in peer.traffic},
     ),
@@ -469,7 +472,7 @@ SECTIONS["Neighbours and membership"] = [
     Metric(
         "grapevine_neighbor_route",
         "1 for the current route of the link to a neighbour, 0 for the other routes. Absent before it starts and after it has exited",
-        {**_NEIGHBOR, "route": f"{', '.join(ROUTES)}. The guide on monitoring explains them"},
+        {**_NEIGHBOR, "route": f"{', '.join(ROUTES)}. The monitoring guide explains them"},
         read=lambda peer: {
             (link.peer, route): now
             for link in map(peer.link, peer.neighbors)
@@ -479,7 +482,7 @@ SECTIONS["Neighbours and membership"] = [
     ),
     Metric(
         "grapevine_neighbor_round_trip_seconds",
-        "Seconds until a neighbour answers a message, measured every 5 s. Absent while the neighbour does not answer",
+        "Round-trip time to a neighbour in seconds, measured every 5 s. Absent while the neighbour does not respond",
         _NEIGHBOR,
         read=lambda peer: {
             j: link.round_trip_seconds
@@ -509,13 +512,13 @@ SECTIONS["Neighbours and membership"] = [
     ),
     Metric(
         "grapevine_neighbor_deadline_seconds",
-        "How many seconds after the end of a round this peer drops the exchange with a slow neighbour",
+        "Exchange timeout: seconds after a round closes until this peer drops the exchange with a slow neighbour",
         _NEIGHBOR,
         read=lambda peer: {j: peer.deadline(j) for j in peer.neighbors},
     ),
     Metric(
         "grapevine_neighbor_messages_behind",
-        "Messages that a neighbour has not confirmed yet. 0 with other algorithms than relay",
+        "Messages that a neighbour has not acknowledged yet. Always 0 unless the algorithm is relay",
         _NEIGHBOR,
         read=lambda peer: {
             j: 0 if peer.broadcast is None else peer.broadcast.messages_behind(j) for j in peer.neighbors
@@ -534,14 +537,14 @@ SECTIONS["Neighbours and membership"] = [
     ),
     Metric(
         "grapevine_neighbor_late_payloads_total",
-        "Vectors of a neighbour that arrived after the end of their exchange",
+        "Tensors from a neighbour that arrived after their exchange ended",
         _NEIGHBOR,
         read=lambda peer: {j: link.late_payloads for j, link in peer.traffic.items()},
     ),
     Metric(
         "grapevine_peers",
         "Number of peers in each state, from the view of this peer. It counts itself as alive",
-        {"state": "as in grapevine_neighbor_state"},
+        {"state": "alive, suspect (not responding), left, absent (never started)"},
         read=_peers,
     ),
     Metric(

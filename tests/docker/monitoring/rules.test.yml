@@ -76,8 +76,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
-              summary: Run a has disappeared
-              description: Prometheus reaches none of its peers, and the run has not ended in order.
+              summary: Run a disappeared
+              description: Prometheus reaches none of its peers, and the run did not shut down cleanly.
               runbook: docs/guides/monitoring.md#grapevinerunlost
 
   - name: no alert for a peer that returns within half a minute, or for a run that ends
@@ -417,7 +417,7 @@ tests:
           - exp_labels: {severity: warning, run: a, peer: "0"}
             exp_annotations:
               summary: Peer 0 of run a discards gradients with NaN or infinity
-              description: 'The loss or the gradient was NaN or infinite. Discarded parts of batches in the last five minutes: 1.'
+              description: 'The loss or the gradient was NaN or infinite. Micro-batches discarded in the last five minutes: 1.'
               runbook: docs/guides/monitoring.md#grapevinenonfinitechunks
       - eval_time: 8m
         alertname: GrapevineNonfiniteChunks
@@ -448,7 +448,7 @@ tests:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
               summary: Peers of run a can't reach each other
-              description: 'Peers that train, although a neighbour has lost them: 2.'
+              description: 'Peers that are still training, but unreachable from a neighbour: 2.'
               runbook: docs/guides/monitoring.md#grapevinerunsplit
       - eval_time: 250s
         alertname: GrapevineRunSplit
@@ -480,7 +480,7 @@ tests:
           - exp_labels: {severity: warning, run: a, peer: "0", host: alice}
             exp_annotations:
               summary: Peer 0 of run a on alice contributes nothing
-              description: Its script differs from the others, or could not stay in the cluster. Its terminal and the page have the reason.
+              description: It does not match the other peers, or had to leave the cluster. Its output and the web page give the reason.
               runbook: docs/guides/monitoring.md#grapevinescriptleftout
       - eval_time: 4m
         alertname: GrapevineNoProgress
@@ -518,12 +518,12 @@ tests:
           - exp_labels: {severity: critical, run: a, site: "2"}
             exp_annotations:
               summary: Run a trains without the data of peer 2
-              description: They have been missing for 1m 30s. The model forgets them unless this site returns.
+              description: The site has been missing for 1m 30s. The model forgets its data unless it rejoins.
               runbook: docs/guides/monitoring.md#grapevinesitemissing
           - exp_labels: {severity: critical, run: b, site: "1"}
             exp_annotations:
               summary: Run b trains without the data of peer 1
-              description: They have been missing for 1m 30s. The model forgets them unless this site returns.
+              description: The site has been missing for 1m 30s. The model forgets its data unless it rejoins.
               runbook: docs/guides/monitoring.md#grapevinesitemissing
       - eval_time: 130s
         alertname: GrapevineSiteMissing

@@ -163,7 +163,7 @@ def test_the_page_warns_of_a_peer_that_trains_alone(browser: Browser) -> None:
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#warnings p")).to_have_text(
-            "Peer 3 trains alone: all its model exchanges in the last 12 rounds were lost. The log of peer 3 has the reasons."
+            "Peer 3 trains alone: all its model exchanges in the last 12 rounds were dropped. The log of peer 3 has the reasons."
         )
         expect(page.locator("#peer-3 th small")).to_have_text("trains alone")
         page.close()
@@ -178,9 +178,9 @@ def test_the_page_shows_only_what_means_something_if_the_peers_share_each_batch(
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#title")).to_have_text("4 peers share each batch, task digits")
-        expect(page.locator("#columns")).to_have_text("peertimestepsamples/spart of each batchlast update")
+        expect(page.locator("#columns")).to_have_text("peertimestepsamples/sshard sizelast update")
         expect(page.locator("#peer-2 td").nth(3)).to_have_text("60\u00a0%")
-        expect(page.locator("#peer-3 th small")).to_have_text("rests")
+        expect(page.locator("#peer-3 th small")).to_have_text("idle")
         expect(page.locator("#peer-3 .bar .computing")).to_have_css("width", "0px")
         for name in (
             "Why rounds closed",
@@ -210,13 +210,13 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         page = browser.new_page(viewport={"width": 390, "height": 844})
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#title")).to_have_text("Your script: 4 peers on alice, bob, <b>carol")
-        expect(page.locator("#facts")).to_contain_text("fastest peer alone = 11.4")
-        expect(page.locator("#reason")).to_have_text("The speed is not higher because bob is slow.")
+        expect(page.locator("#facts")).to_contain_text("speedup over one machine1.4x")
+        expect(page.locator("#reason")).to_have_text("The speedup is limited because bob is slow.")
         expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
         expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sthe start 3.0 sthe link 1.0 s")
         expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
         expect(page.locator("#peer-2")).to_contain_text("fast-forwards7 steps behind")
-        expect(page.locator("#peer-2 [data-label^='rows computed again']")).to_have_text("96")
+        expect(page.locator("#peer-2 [data-label^='samples redone']")).to_have_text("96")
         missing = (
             "The data of peer 2 on bob have been missing for 12 s and 90 steps, because it has failed or is cut off."
         )

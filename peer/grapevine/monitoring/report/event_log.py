@@ -126,15 +126,15 @@ class EventLog:
         before, self._script_states[peer] = self._script_states.get(peer), script.state
         name = f"peer {peer} on {script.host}"
         if before is None:
-            self.add("joined", peer, f"{name} is in the cluster", at)
+            self.add("joined", peer, f"{name} joined the cluster", at)
         if script.state == before:
             return
         if script.problem:
             self.add("differs", peer, f"{name} {script.problem}", at)
         elif script.state == "fast_forwarding":
-            self.add("behind", peer, f"{name} fast-forwards", at)
+            self.add("behind", peer, f"{name} is fast-forwarding", at)
         elif before in ("fast_forwarding", "differs") and script.state in ("training", "resting"):
-            self.add("keeps-up", peer, f"{name} has caught up", at)
+            self.add("keeps-up", peer, f"{name} caught up", at)
 
     def check_connections(
         self,
@@ -168,7 +168,7 @@ class EventLog:
             self.add("back", peer, f"peer {peer} {what} again", at)
         begun, ended = self._broken.update([pair for pair in broken if not {*pair} & {*lost, *left}])
         for i, j in begun:
-            self.add("lost", j, f"peers {i} and {j} have lost their connection", at)
+            self.add("lost", j, f"peers {i} and {j} lost their connection", at)
         for i, j in ended:
             if not {i, j} & {*lost, *left}:
                 self.add("back", j, f"peers {i} and {j} are connected again", at)

@@ -93,8 +93,8 @@ class PeerSummary:
     """The figures of one peer over its whole training."""
 
     peer: int = figure("Id of the peer", lambda of: of.peer, status="peer")
-    pid: int = figure("Id of its process", lambda of: os.getpid(), status="pid")
-    cpu_seconds: float = figure("Processor time of its process", lambda of: time.process_time())
+    pid: int = figure("Process id", lambda of: os.getpid(), status="pid")
+    cpu_seconds: float = figure("CPU time of the process", lambda of: time.process_time())
     stop_reason: str = figure("Why it stopped", lambda of: of.stop_reason)
     seconds: float = figure(
         "Duration of the training so far, in seconds",
@@ -114,13 +114,13 @@ class PeerSummary:
         "Rounds in which the samples of this peer were not used", lambda of: of.totals.rounds_dropped
     )
     chunks: int = figure(
-        "Number of chunks whose gradients are in the model", lambda of: of.totals.chunks, status="chunks_finished"
+        "Chunks (micro-batches) whose gradients were applied", lambda of: of.totals.chunks, status="chunks_finished"
     )
     samples: int = figure(
-        "Samples whose gradients are in the model", lambda of: of.totals.samples, status="samples", state="samples"
+        "Samples whose gradients were applied", lambda of: of.totals.samples, status="samples", state="samples"
     )
     weight: float = figure(
-        "How much the data of this peer has changed the model, counted in batches", lambda of: of.totals.weight
+        "Total weight of this peer's data in the model updates, in batches", lambda of: of.totals.weight
     )
     samples_started: int = figure(
         "Samples whose computation began: the sum of `samples`, `samples_redone`, `samples_nonfinite`, `samples_dropped` and "
@@ -129,7 +129,7 @@ class PeerSummary:
         status="samples_started",
     )
     samples_redone: int = figure(
-        "Samples that were computed again (`--in-flight redo`)", lambda of: of.samples.redone, status="samples_redone"
+        "Samples that were recomputed (`--in-flight redo`)", lambda of: of.samples.redone, status="samples_redone"
     )
     samples_nonfinite: int = figure(
         "Samples that were dropped because of NaN or infinite gradients",
@@ -162,11 +162,13 @@ class PeerSummary:
         state="neighbor_distance",
     )
     seconds_computing: float = figure(
-        "Time in which the peer computed gradients", lambda of: of.computing, status="seconds_computing"
+        "Time spent computing gradients", lambda of: of.computing, status="seconds_computing"
     )
-    seconds_idle: float = figure("The remaining time", lambda of: of.idle)
-    seconds_exchanging: float = figure("Time in which it waited for data", lambda of: of.totals.seconds_exchanging)
-    seconds_mixing: float = figure("Time in which it combined models", lambda of: of.totals.seconds_mixing)
+    seconds_idle: float = figure("Time not spent computing gradients", lambda of: of.idle)
+    seconds_exchanging: float = figure(
+        "Time spent waiting for data from neighbours", lambda of: of.totals.seconds_exchanging
+    )
+    seconds_mixing: float = figure("Time spent mixing models", lambda of: of.totals.seconds_mixing)
     idle_waiting: float = figure(
         "Idle time of the trainer until other peers finished their batches",
         lambda of: of.idle - of.exchanging - of.mixing,
@@ -183,15 +185,17 @@ class PeerSummary:
         status="seconds_mixing",
     )
     idle_fraction: float = figure(
-        "Share of the time in which it computed no gradients",
+        "Fraction of the time not spent computing gradients",
         lambda of: of.idle_fraction or 0.0,
         status="idle_fraction",
     )
     finished_fraction: float = figure(
-        "Share of its batches that it computed", lambda of: of.totals.finished_fraction, status="finished_fraction"
+        "Fraction of its assigned batches that the peer completed",
+        lambda of: of.totals.finished_fraction,
+        status="finished_fraction",
     )
     max_staleness: int = figure(
-        "Greatest staleness of a gradient",
+        "Maximum gradient staleness, in model updates",
         lambda of: of.totals.max_staleness,
         status="max_staleness",
         state="max_staleness",
@@ -210,7 +214,7 @@ class PeerSummary:
         "Number of dropped exchanges for each reason", lambda of: dict(of.totals.edges_lost)
     )
     rounds_alone: int = figure(
-        "For how many rounds this peer has trained alone, because all its exchanges were dropped",
+        "Consecutive rounds in which this peer trained alone, because all its exchanges were dropped",
         lambda of: of.totals.rounds_alone,
         report=False,
         status="rounds_alone",
@@ -218,15 +222,15 @@ class PeerSummary:
         metric="grapevine_rounds_alone",
     )
     gain: float = figure(
-        "How many times as fast as the fastest machine alone the peers make the steps. 0: they do not share their batches",
+        "Speedup over the fastest single machine. 0 if the algorithm does not shard batches",
         lambda of: of.gain,
         status="gain",
         state="gain",
         metric="grapevine_gain_ratio",
     )
-    bytes_sent: int = figure("Bytes that it sent to other peers", lambda of: of.bytes_sent, status="bytes_sent")
+    bytes_sent: int = figure("Bytes sent to other peers", lambda of: of.bytes_sent, status="bytes_sent")
     bytes_received: int = figure(
-        "Bytes that came from other peers", lambda of: of.bytes_received, status="bytes_received"
+        "Bytes received from other peers", lambda of: of.bytes_received, status="bytes_received"
     )
     timeline: Sequence[Sequence[float]] = figure(
         "Four times for each of the first 300 rounds: when it began, when the peer finished its batch, when the round closed, and when it "

@@ -123,7 +123,7 @@ def mention_default(config: Config) -> None:
 
     Call this only when the run has been checked, because an invalid option causes only one line on standard error."""
     if "algorithm" in config.model_fields_set and not config.method.shares_batches and config.log_format == "text":
-        hint = f"{config.algorithm} gives each peer whole batches; the default algorithm divides each batch among the peers"
+        hint = f"{config.algorithm} gives each peer whole batches; the default algorithm shards each batch across the peers"
         print_notice(hint)
 
 

@@ -85,7 +85,7 @@ class ProgressView(Reporter):
             facts["idle_fraction"] = idle = fmean(status.idle_fraction for status in answering)
             line += f"  idle {idle:4.0%}"
         if gain := gain_of(answering):
-            line += f"  {gain:.1f} times as fast as one"
+            line += f"  speedup {gain:.1f}x"
         if alone:
             facts |= {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss}
             line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
@@ -114,7 +114,7 @@ class ProgressView(Reporter):
 def reason_of(statuses: Sequence[StatusReply | None]) -> str:
     """Return a sentence about why the speed-up is far below the number of peers. Empty if it is not."""
     reason = _busiest(statuses).gain_reason
-    return reason and f"the speed-up is not higher because {reason}"
+    return reason and f"the speedup is limited because {reason}"
 
 
 def gain_of(statuses: Sequence[StatusReply | None]) -> float:
@@ -157,7 +157,7 @@ class LiveView(ProgressView):
         update_rows(self._rows, dict(enumerate(statuses)))
         header = progress_text(self._config, curve, alone)
         if gain := gain_of(statuses):
-            header.append(f"\n{len(statuses)} machines: {gain:.1f} times as fast as the fastest one alone")
+            header.append(f"\n{len(statuses)} peers: {gain:.1f}x speedup over the fastest single machine")
         if reason := reason_of(statuses):
             header.append(f"\n{reason}", style="dim")
         self._live.update(Screen(header, self._rows.values()))
@@ -268,7 +268,7 @@ def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         how = f"closed {by_reason(report['rounds_by_reason'])}"
         full = f"{report['finished_fraction']:.0%} of the samples in full rounds"
     elif kind.shares_batches:
-        how = "steps that the peers made together"
+        how = "synchronous steps"
     else:
         how = "of the peer with the most rounds"
     yield "rounds", known(report["rounds"]), how
@@ -276,10 +276,10 @@ def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     has_common_data = kind.shares_batches and report["config"]["partition"] == "iid"
     if report["least_share"] is not None and not has_common_data:
         which = f"weight of peer {report['least_share_peer']}'s data in the updates, relative to an equal share"
-        yield "least share", f"{report['least_share']:.0%}", which
+        yield "min data share", f"{report['least_share']:.0%}", which
     if report["wasted_fraction"]:  # with backup workers, the parameter server drops the gradients that arrive last
         yield (
-            "wasted share",
+            "wasted work",
             f"{report['wasted_fraction']:.1%}",
             "of all gradients were dropped, because they were late",
         )
@@ -314,9 +314,9 @@ def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
 
 def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["peers"]:
-        yield "idle share", f"{report['idle_fraction']:.1%}", "of the trainers' time"
+        yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
         if ALGORITHMS[report["config"]["algorithm"]].has_rounds or report["max_staleness"]:
-            yield "gradient age", known(report["max_staleness"]), "updates at most"
+            yield "staleness", known(report["max_staleness"]), "updates at most"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
 
 
@@ -334,12 +334,12 @@ def gain_text(report: Mapping[str, Any]) -> str:
         and ALGORITHMS[report["config"]["algorithm"]].shares_batches
         and (gain := speed_up(report)) is not None
     ):
-        return f"{len(samples)} machines: {gain:.1f} times as fast as the fastest one alone; {contributed}"
+        return f"{len(samples)} peers: {gain:.1f}x speedup over the fastest single machine; {contributed}"
     if loss is None:
         return f"{contributed}, the least of {len(samples)} peers"
     gained = "saved" if seconds <= alone else "lost"
     return (
-        f"{len(samples)} machines {gained} {duration(abs(alone - seconds))} against the fastest one alone; {contributed}\n"
+        f"{len(samples)} peers {gained} {duration(abs(alone - seconds))} compared with the fastest single machine; {contributed}\n"
         f" loss {loss:.3g} after {duration(seconds)} instead of {duration(alone)}"
     )
 

@@ -55,7 +55,7 @@ SHARES = (
     Activity("waiting", "░", ".", "yellow"),
 )
 #: A script only reports how long it computes.
-SCRIPT_SHARES = (SHARES[0], SHARES[2]._replace(name="waiting for others"))
+SCRIPT_SHARES = (SHARES[0], SHARES[2]._replace(name="waiting for peers"))
 
 
 class Rates(NamedTuple):
@@ -148,7 +148,7 @@ COLUMNS = {
     "rate": ("samples\nper s", NARROW),
     "completed": ("batch\ncompleted", WIDE),
     "time": ("time", 0),
-    "age": ("gradient age\n(updates)", MEDIUM),
+    "age": ("staleness\n(updates)", MEDIUM),
     "sent": ("sent", WIDE),
     "neighbours": ("neighbours", MEDIUM),
 }
@@ -158,9 +158,9 @@ SCRIPT_COLUMNS = {
     "host": ("host", NARROW),
     "device": ("device", MEDIUM),
     "round": ("step", 0),
-    "part": ("part of\nbatch", NARROW),
+    "part": ("shard\nsize", NARROW),
     "rate": ("samples\nper s", WIDE),
-    "again": ("computed\nagain", MEDIUM),
+    "again": ("samples\nredone", MEDIUM),
     "time": ("time", 0),
     "sent": ("sent", WIDE),
 }
@@ -315,8 +315,8 @@ def script_state(script: ScriptStatus) -> str:
 
 
 def format_gain(script: ScriptStatus) -> str:
-    limit = script.reason and f"; it is not more because {printable(script.reason, MAX_TEXT)}"
-    return f"{script.gain:.1f} times as fast as the fastest machine alone{limit}"
+    limit = script.reason and f"; it is limited because {printable(script.reason, MAX_TEXT)}"
+    return f"{script.gain:.1f}x over the fastest single machine{limit}"
 
 
 def format_progress(script: ScriptStatus) -> str:

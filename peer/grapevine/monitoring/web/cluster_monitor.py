@@ -131,7 +131,7 @@ class ClusterMonitor:
         self._note("left", other, f"peer {other} left")
 
     def restarted(self, other: int) -> None:
-        self._note("back", other, f"peer {other} takes part again after a restart")
+        self._note("back", other, f"peer {other} rejoined after a restart")
 
     def refused(self, sentence: str) -> None:
         self._note("refused", None, f"refused: {sentence}")

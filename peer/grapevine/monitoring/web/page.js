@@ -5,7 +5,7 @@
 const MAX_POINTS = 600, MAX_EVENTS = 200, RECONNECT_MS = 5000, SILENT_MS = 5000;
 const { REASONS, MAX_WAITS, ALONE_ROUNDS, STATES, PROBLEMS, TIME_PARTS, FURTHER } = /*constants*/null; /* page.py explains them */
 const CLOSING = { first: "non-blocking", none: "non-blocking", barrier: "blocking", quorum: "non-blocking (quorum)", deadline: "non-blocking (deadline)" };
-const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange" };
+const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange", differs: "excluded" };
 const SVG = "http://www.w3.org/2000/svg";
 const $ = (id) => document.getElementById(id);
 
@@ -52,17 +52,17 @@ function stateOf(row) {
   if (row.membership === "absent") return "not joined yet";
   if (isLost(row)) return "lost";
   if (row.script) return row.script.state === "training" ? "" : STATES[row.script.state] || row.script.state;
-  if (rests(row)) return "rests";
+  if (isIdle(row)) return "idle";
   return row.state === "training" ? "" : row.state || "";
 }
 
-/* What the algorithm does. If the peers share each batch, their models are equal, and each one computes a part of every batch. A peer without a
-   part rests, because the steps are faster without it. If each peer has its own rounds, no other peer closes them. */
+/* Properties of the algorithm. With sharded batches, all peers have the same model and compute one shard of every batch. A peer without a
+   shard is idle, because steps are faster without it. If each peer has its own rounds, no other peer closes them. */
 const sharesBatches = () => about.algorithm === "shared-batch";
 const hasCommonRounds = () => about.closing !== "none";
 const isScript = () => about.task === "script";
 const partOf = (row) => row.script ? !isLost(row) && !hasLeft(row) && row.script.part || null : row.part;
-const rests = (row) => row.script ? row.script.state === "resting" : row.part === null && row.state === "training" && current.peers.some((other) => other.part);
+const isIdle = (row) => row.script ? row.script.state === "resting" : row.part === null && row.state === "training" && current.peers.some((other) => other.part);
 const numPeers = () => isScript() ? current.peers.length : about.num_peers;
 
 /* Return the peers for which a peer waits in its current round, and for how long. Return null if it does not wait, or if its data are old. */
@@ -95,8 +95,8 @@ function drawHeader() {
   const running = [
     [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
     ["peers online", `${online.length} of ${numPeers()}`],
-    ["samples/s, all peers", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
-    ...(online.includes(own) && gain && numPeers() > 1 ? [["speed, fastest peer alone = 1", gain.toFixed(1)]] : []),
+    ["throughput (samples/s)", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
+    ...(online.includes(own) && gain && numPeers() > 1 ? [["speedup over one machine", `${gain.toFixed(1)}x`]] : []),
   ];
   const facts = [
     ...(current.end ? [] : running),
@@ -111,7 +111,7 @@ function drawHeader() {
   }
   facts.forEach(([, value], i) => setText(list.children[i].lastChild, value));
   $("reason").hidden = !reason || Boolean(current.end);
-  setText($("reason"), `The speed is not higher because ${reason}.`);
+  setText($("reason"), `The speedup is limited because ${reason}.`);
 }
 
 function drawProgress() {
@@ -156,9 +156,9 @@ const isAlone = (row) => row.age !== null && !isOld(row) && !isLost(row) && row.
 function warningOf(row) {
   const name = `Peer ${row.peer}${row.script ? ` on ${row.script.host}` : ""}`;
   if (row.script?.problem) return `${name} ${row.script.problem}.`;
-  if (row.script && !sharesBatches()) return `${name} has lost all other machines.`;
-  if (sharesBatches()) return `${name} trains alone: it has lost all other machines.`;
-  return `${name} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were lost. The log of peer ${row.peer} has the reasons.`;
+  if (row.script && !sharesBatches()) return `${name} lost its connection to all other peers.`;
+  if (sharesBatches()) return `${name} trains alone: it lost its connection to all other peers.`;
+  return `${name} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were dropped. The log of peer ${row.peer} has the reasons.`;
 }
 const MAX_NAMED_LINKS = 8;
 function linkWarnings() {
@@ -239,7 +239,7 @@ function drawPeer(row) {
     ? `peer ${row.peer}: ${[stateOf(row) || row.state, ...columns().filter(([name]) => name !== "last update").map(([name, text]) => `${name} ${text(row)}`)].join(", ")}`
     : `peer ${row.peer}: no data yet`);
 }
-/* The ring around a peer shows its part of each batch, or which part of its own batches it has completed. */
+/* The ring around a peer shows its shard size, or the fraction of its own batches that it completed. */
 const ringOf = (row) => sharesBatches() ? partOf(row) || 0 : hasCommonRounds() ? row.finished_fraction : 1;
 const MAX_LABELS = 12;
 function drawWaits(rows, at, size) {
@@ -341,10 +341,10 @@ function columns() {
     [sharesBatches() ? "step" : "round", (row) => whole(row.round)],
     !sharesBatches() && ["loss", (row) => loss(row.train_loss)],
     ["samples/s", (row) => whole(row.samples_per_second)],
-    sharesBatches() && ["part of each batch", (row) => partOf(row) === null ? "–" : percent(partOf(row))],
-    isScript() && ["rows computed again by others", (row) => whole(current.computed_again[row.peer] || 0)],
+    sharesBatches() && ["shard size", (row) => partOf(row) === null ? "–" : percent(partOf(row))],
+    isScript() && ["samples redone by others", (row) => whole(current.computed_again[row.peer] || 0)],
     hasCommonRounds() && ["batch completed", (row) => percent(row.finished_fraction)],
-    !sharesBatches() && ["gradient age (updates)", (row) => whole(row.max_staleness)],
+    !sharesBatches() && ["staleness (updates)", (row) => whole(row.max_staleness)],
     hasCommonRounds() && ["rounds closed by", closedBy],
     ...FURTHER.map((name) => [name.replaceAll("_", " "), (row) => Number.isInteger(row[name]) ? whole(row[name]) : loss(row[name])]),
     !current.end && ["last update", (row) => ageOf(row) <= about.old_after ? "now" : `${duration(ageOf(row))} ago`],
@@ -362,14 +362,14 @@ function closedBy(row) {
    current round, they add up to less than 1, and the rest counts as waiting. */
 function sharesOf(row, wait) {
   if (row.script) return partOf(row) === null ? [0, 0, 0, 0] : [row.computing, 0, row.exchanging + row.mixing, 0];
-  const shares = PARTS.map((part) => row.age === null || rests(row) && !isLost(row) ? 0 : row[part]);
+  const shares = PARTS.map((part) => row.age === null || isIdle(row) && !isLost(row) ? 0 : row[part]);
   if (wait) shares[PARTS.indexOf("waiting")] += Math.max(0, 1 - shares.reduce((sum, share) => sum + share, 0));
   return shares;
 }
 function noteOf(row) {
   const behind = Math.max(...rowsWithData().map((other) => other.round)) - row.round;
   if (row.script?.state === "fast_forwarding") return `${whole(behind)} ${behind === 1 ? "step" : "steps"} behind`;
-  return rests(row) ? "the steps are faster without this peer" : "";
+  return isIdle(row) ? "steps are faster without this peer" : "";
 }
 function drawPeers() {
   const body = $("peers"), rows = current.peers, shown = columns(), names = ["peer", "time", ...shown.map(([name]) => name)];
@@ -403,7 +403,7 @@ function choosePanels() {
   const shared = sharesBatches(), relay = about.algorithm === "relay";
   const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length };
   document.querySelector(".peers").classList.toggle("scripts", isScript());
-  if (isScript()) setText($("exchanging"), "waiting for results and gradients of others");
+  if (isScript()) setText($("exchanging"), "communication and waiting for peers");
   for (const node of document.querySelectorAll("[data-only], [data-not]")) {
     node.hidden = Boolean(node.dataset.only && !kind[node.dataset.only] || node.dataset.not && kind[node.dataset.not]);
   }
@@ -512,7 +512,7 @@ function connect() {
     setTimeout(connect, RECONNECT_MS);
   });
 }
-/* A machine that hangs or loses its power does not close the connection. Without updates, the data get older. */
+/* A host that hangs or loses its power does not close the connection. Without updates, the data get older. */
 setInterval(() => {
   const isSilent = about && performance.now() - receivedAt > Math.max(SILENT_MS, 1000 * about.old_after);
   if (isSilent && $("live").classList.contains("on")) showOffline("this peer does not answer");
