@@ -85,12 +85,12 @@ def test_containers_end_if_the_script_fails_or_is_missing(project: Project) -> N
 
     docker("start", containers[1])
     assert exit_code(containers[1]) == 4
-    assert f"{containers[0]} has ended before this container could join it" in output(containers[1])
+    assert f"{containers[0]} exited before this container could join it" in output(containers[1])
 
     project.environment["SCRIPT"] = "/home/me/train.py"
     project.compose("up", "--detach", "--no-build", "script")
     assert exit_code(containers[0]) == 2
-    assert "the containers see only the current folder, or SCRIPT_FOLDER" in output(containers[0])
+    assert "the containers mount only the current folder, or SCRIPT_FOLDER" in output(containers[0])
 
 
 @pytest.mark.parametrize(("script", "board"), [("train.py", "script"), ("", "cluster")])

@@ -261,7 +261,7 @@ def _time() -> Section:
         [
             time_series(
                 "Fraction of wall time",
-                "Fractions of the time of all peers. computing: until a peer has finished its batch, or the round closes. waiting: from then "
+                "Time breakdown of all peers. computing: until a peer has finished its batch, or the round closes. waiting: from then "
                 "until the round closes. exchanging: from then until all exchanges have ended. mixing: other steps of the algorithm.",
                 Query(
                     share("grapevine_activity_seconds_total", SELECTOR, "activity"),

@@ -132,8 +132,8 @@ def _now() -> Section:
                 width=TWELFTH,
             ),
             stat_panel(
-                "Excluded or isolated",
-                "Number of peers that contribute nothing, because they do not match the others, are disconnected, or left the cluster.",
+                "Not contributing",
+                "Number of peers that are diverged, disconnected or excluded.",
                 Query(f"count({_in_state(*PROBLEMS)}) or vector(0)"),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),

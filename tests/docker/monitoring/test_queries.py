@@ -153,7 +153,7 @@ WITHOUT_DATA = {
     "async": {
         "peer.json: Train loss (A)",
         "peer.json: Slowness (A)",
-        "peer.json: Idle share (A)",
+        "peer.json: Idle time (A)",
         "peer.json: Trainer (A)",
         "laboratory.json: Activated matchings (A)",
     },
@@ -306,10 +306,14 @@ def _numbers(monitoring: Monitoring) -> Iterator[str]:
         "cluster.json: Peers training (A)": lambda value: value == 3,
         "cluster.json: Peers missing (A)": lambda value: value == 1,
         "cluster.json: Alerts (A)": lambda value: value >= len(EXPECTED_ALERTS),
-        "cluster.json: Idle share (A)": lambda value: 0 <= value <= 1,
+        "cluster.json: Idle time (A)": lambda value: 0 <= value <= 1,
         "peer.json: Slowness (A)": lambda value: value > 1.2,
     }
-    shares = {"cluster.json: Share of wall time (A)", "peer.json: Share of wall time (A)", "peer.json: Trainer (A)"}
+    shares = {
+        "cluster.json: Fraction of wall time (A)",
+        "peer.json: Fraction of wall time (A)",
+        "peer.json: Trainer (A)",
+    }
     for name, board in BOARDS.items():
         for query in queries(name, board):
             expr = with_variables(query.expr, {**VALUES, **CHOSEN[name]})

@@ -147,4 +147,4 @@ def test_a_broken_connection_between_running_peers_is_one_event() -> None:
     log = EventLog()
     for broken in ([(1, 2)], [(1, 2)], [(1, 2)], list[tuple[int, int]]()):
         log.check_connections({}, {}, {}, broken, 0.0)
-    assert texts(log) == ["peers 1 and 2 have lost their connection", "peers 1 and 2 are connected again"]
+    assert texts(log) == ["peers 1 and 2 lost their connection", "peers 1 and 2 are connected again"]

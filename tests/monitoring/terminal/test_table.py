@@ -213,6 +213,6 @@ def test_peers_that_share_each_batch_have_steps_and_may_rest() -> None:
     lines = lines_of(rows, 140)
     header = " ".join(lines[:HEADER_LINES])
     assert "step" in header
-    assert not [name for name in ("round", "loss", "completed", "gradient age") if name in header]
+    assert not [name for name in ("round", "loss", "completed", "staleness") if name in header]
     assert lines[HEADER_LINES].split()[:2] == ["0", "100"]
     assert lines[HEADER_LINES + 1].split()[:4] == ["1", "10", "100", "resting"]

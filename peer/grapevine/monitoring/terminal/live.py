@@ -85,7 +85,7 @@ class ProgressView(Reporter):
             facts["idle_fraction"] = idle = fmean(status.idle_fraction for status in answering)
             line += f"  idle {idle:4.0%}"
         if gain := gain_of(answering):
-            line += f"  speedup {gain:.1f}x"
+            line += f"  speedup {gain:.1f}"
         if alone:
             facts |= {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss}
             line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
@@ -157,7 +157,7 @@ class LiveView(ProgressView):
         update_rows(self._rows, dict(enumerate(statuses)))
         header = progress_text(self._config, curve, alone)
         if gain := gain_of(statuses):
-            header.append(f"\n{len(statuses)} peers: {gain:.1f}x speedup over the fastest single machine")
+            header.append(f"\n{len(statuses)} peers: speedup {gain:.1f} over the fastest single machine")
         if reason := reason_of(statuses):
             header.append(f"\n{reason}", style="dim")
         self._live.update(Screen(header, self._rows.values()))
@@ -334,7 +334,7 @@ def gain_text(report: Mapping[str, Any]) -> str:
         and ALGORITHMS[report["config"]["algorithm"]].shares_batches
         and (gain := speed_up(report)) is not None
     ):
-        return f"{len(samples)} peers: {gain:.1f}x speedup over the fastest single machine; {contributed}"
+        return f"{len(samples)} peers: speedup {gain:.1f} over the fastest single machine; {contributed}"
     if loss is None:
         return f"{contributed}, the least of {len(samples)} peers"
     gained = "saved" if seconds <= alone else "lost"

@@ -316,7 +316,7 @@ def script_state(script: ScriptStatus) -> str:
 
 def format_gain(script: ScriptStatus) -> str:
     limit = script.reason and f"; it is limited because {printable(script.reason, MAX_TEXT)}"
-    return f"{script.gain:.1f}x over the fastest single machine{limit}"
+    return f"{script.gain:.1f} over the fastest single machine{limit}"
 
 
 def format_progress(script: ScriptStatus) -> str:

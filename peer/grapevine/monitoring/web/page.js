@@ -5,7 +5,7 @@
 const MAX_POINTS = 600, MAX_EVENTS = 200, RECONNECT_MS = 5000, SILENT_MS = 5000;
 const { REASONS, MAX_WAITS, ALONE_ROUNDS, STATES, PROBLEMS, TIME_PARTS, FURTHER } = /*constants*/null; /* page.py explains them */
 const CLOSING = { first: "non-blocking", none: "non-blocking", barrier: "blocking", quorum: "non-blocking (quorum)", deadline: "non-blocking (deadline)" };
-const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange", differs: "excluded" };
+const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange", differs: "problem" };
 const SVG = "http://www.w3.org/2000/svg";
 const $ = (id) => document.getElementById(id);
 
