@@ -1,1 +1,1 @@
-"""The programs of the Docker image. This file lets tests find them also if the library `docker` is installed, which MLflow needs."""
+"""Programs of the Docker image. This file keeps the `docker` library, which MLflow installs, from shadowing them in tests."""

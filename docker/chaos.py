@@ -38,15 +38,19 @@ SCRIPT = Path(__file__).with_name("chaos.txt")
 
 
 class ChaosError(Exception):
-    """The script is not valid, or an action is not possible. The message is one sentence for the user."""
+    """The fault script is invalid, or an action failed. The message is meant for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One line of a script: a fault that the program causes at a peer.
+    """A fault to inject, parsed from one line of a script.
 
-    at: when it begins, in seconds since the start. name: kill, pause, cut or repeat. peer: the number of the peer; -1 for `repeat`.
-    seconds: how long a pause or a cut lasts."""
+    Attributes:
+        at: Start time, in seconds since the script began.
+        name: kill, pause, cut or repeat.
+        peer: Id of the target peer, or -1 for `repeat`.
+        seconds: Duration of a pause or cut.
+    """
 
     at: float
     name: str
@@ -76,7 +80,7 @@ def parse(text: str) -> list[Action]:
 
 
 def _action(words: list[str]) -> Action:
-    """Return the action that a line describes. words: the words of the line. Raises ValueError or IndexError if the line is not valid."""
+    """Parse the words of one line. Raise ValueError or IndexError if they are invalid."""
     at, name, *rest = float(words[0]), *words[1:]
     if not 0 <= at < 1e9:
         raise ValueError
@@ -103,7 +107,7 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class Engine:
-    """Controls the containers of the Docker engine. path: the path of the engine's Unix socket. All methods raise ChaosError."""
+    """A client for the Docker engine's Unix socket at `path`. All methods raise ChaosError on failure."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -169,7 +173,7 @@ class Engine:
 
 
 class Chaos:
-    """Carries out the actions of a script on the peers of a compose project. log: called with a line of text for each action."""
+    """Runs a fault script against the peers of a compose project, and passes a message for each action to `log`."""
 
     def __init__(self, engine: Engine, project: str, log: Callable[[str], None] = print) -> None:
         self._engine = engine
@@ -234,7 +238,7 @@ class Chaos:
 
 
 def socket_path(docker_host: str) -> str:
-    """Return the path of the Docker engine's Unix socket. docker_host: the value of DOCKER_HOST. Raises ChaosError."""
+    """Return the Unix socket path for a value of DOCKER_HOST. Raise ChaosError for other kinds of address."""
     if not docker_host:
         return "/var/run/docker.sock"
     if not docker_host.startswith("unix://"):

@@ -15,8 +15,11 @@ REQUEST = b"GET /healthz HTTP/1.0\r\n\r\n"
 
 
 def check(host: str, port: int, seconds: float = SECONDS) -> str:
-    """Return what is wrong with the web server of a peer, as the end of a sentence. Return "" if the server is healthy. seconds: the time
-    limit for each step."""
+    """Probe a peer's web server, with a timeout of `seconds` per socket operation.
+
+    Returns:
+        A description of the problem, to be printed after the address, or "" if the server is healthy.
+    """
     connection = _socket.socket(_socket.AF_INET, _socket.SOCK_STREAM)
     try:
         connection.settimeout(seconds)

@@ -47,7 +47,7 @@ CONFIG, ABSENT = 2, 4  # exit codes, docs/reference/exit-codes.md
 
 
 class CannotJoin(Exception):
-    """The peer can't start. The message is one sentence for the user. code: the exit code."""
+    """The peer cannot start. Carries a message for the user and the exit code."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -55,7 +55,7 @@ class CannotJoin(Exception):
 
 
 def replica(container: str) -> tuple[str, int]:
-    """Divide the name of a container into a prefix and its number. For example, "grapevine-peer-3" and "grapevine-peer-3.grapevine_default"
+    """Split a container name into a prefix and its number. For example, "grapevine-peer-3" and "grapevine-peer-3.grapevine_default"
     both give ("grapevine-peer-", 3). Raises CannotJoin if the name has no number."""
     name = container.partition(".")[0]
     found = _REPLICA.fullmatch(name)
@@ -99,13 +99,17 @@ def find_peers(
     now: Callable[[], float] = time.monotonic,
     wait: Callable[[float], None] = time.sleep,
 ) -> tuple[int, list[str]]:
-    """Find all containers with peers. Return the id of the peer in this container, and the names of all containers in the order of
-    their peers.
+    """Discover the peer containers of a service.
 
-    peers: the number of peers, or None to count them. If it is given, this function waits until all peers run. But a restarted peer must
-    not wait for a stopped one for ever. So if no container has started or stopped for STABLE_SECONDS, it continues without the missing
-    ones.
-    Raises CannotJoin.
+    Args:
+        peers: The number of peers to wait for, or None to count them. A restarted peer must not wait forever for a stopped one, so the wait
+            also ends once no container has started or stopped for STABLE_SECONDS.
+
+    Returns:
+        The id of this container's peer, and all container names ordered by peer id.
+
+    Raises:
+        CannotJoin: Discovery timed out, or the replicas do not match the configuration.
     """
     began = since = now()
     seen: frozenset[str] = frozenset()
@@ -138,8 +142,7 @@ def find_peers(
 
 
 def _numbers(service: str, name: str, seen: frozenset[str]) -> tuple[int, set[int]]:
-    """Return the number of this container, and the numbers of all containers of the service. name: the name of this container. seen: the
-    names of all containers. Raises CannotJoin."""
+    """Return the replica numbers of the container `name` and of all containers in `seen`. Raise CannotJoin if ids would collide."""
     prefix, number = replica(name)
     replicas = {container: replica(container) for container in seen}
     others = sorted(container for container, (other_prefix, _) in replicas.items() if other_prefix != prefix)
@@ -152,7 +155,7 @@ def _numbers(service: str, name: str, seen: frozenset[str]) -> tuple[int, set[in
 
 
 def load_count(counts: Path, container: str) -> int | None:
-    """Return the number of peers that this container has stored at an earlier start, or None. counts: the folder with these numbers."""
+    """Return the peer count that this container stored in the folder `counts` at an earlier start, or None."""
     try:
         return int((counts / container).read_text())
     except (OSError, ValueError):
@@ -179,7 +182,7 @@ def given_peers(environment: Mapping[str, str]) -> int | None:
 
 
 def command(peer: int, names: list[str], port: int, options: list[str]) -> list[str]:
-    """Return the command that starts the peer. names: the names of all containers with peers, in the order of their peers."""
+    """Return the command that starts the peer. `names` lists all containers, ordered by peer id."""
     addresses = [word for name in names for word in ("--address", f"{name}:{port}")]
     identity = ["--peer", str(peer), "--peers", str(len(names)), "--listen", f"0.0.0.0:{port}", *addresses]
     return [sys.executable, "-P", "-m", "grapevine", "peer", *identity, *options]
@@ -208,8 +211,7 @@ def secret_options(environment: Mapping[str, str], token_file: Path = TOKEN_FILE
 
 
 def page_options(peer: int, environment: Mapping[str, str]) -> list[str]:
-    """Return the option with the address of the peer's web page on the host. docker/pages.py forwards it. METRICS_PORTS: the ports for all
-    pages."""
+    """Return the `--page` option with this peer's host port from the range METRICS_PORTS, which docker/pages.py forwards."""
     first, _, last = environment.get("METRICS_PORTS", "").partition("-")
     port = int(first or 0) + peer
     return ["--page", f"http://127.0.0.1:{port}/"] if first and port <= int(last or first) else []

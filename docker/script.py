@@ -1,8 +1,8 @@
-"""The entry point of a container that trains the user's script: it runs `grapevine run` with the words in the variable SCRIPT.
+"""The entry point of a container that trains the user's script: it runs `grapevine run` with the arguments in the variable SCRIPT.
 
     python -P -m grapevine_docker.script SERVICE PORT METRICS_PORT
 
-The container starts as root, and at once becomes the owner of its current folder. So the results belong to the user. The first replica of
+The container starts as root, then switches to the owner of its working directory, so that the results belong to the user. The first replica of
 the service begins the run. While it is down, the others find each other through the name of the service.
 
 Docker would restart a failed script again and again, and a restart after the end of the others would repeat the training. So this program
@@ -30,7 +30,7 @@ from . import health, join
 
 IMAGE_USER = 10001  # owns the volumes with the secret and the token
 MAX_RESTARTS = 3
-#: A container that has not joined ends if for so many seconds no other one trains, and the first one does not run.
+#: A container that has not joined exits if the first replica is down and no other one is training for this many seconds.
 DESERTED_SECONDS = 20.0
 POLL_SECONDS = 1.0
 #: The kernel sends SIGKILL if memory runs out.
@@ -55,7 +55,7 @@ def become_owner() -> None:
 
 
 def script_words(text: str) -> list[str]:
-    """Return the words of the variable SCRIPT. Raises CannotJoin."""
+    """Split the variable SCRIPT into arguments. Raise CannotJoin if it is empty, malformed or names a missing script."""
     try:
         words = shlex.split(text)
     except ValueError as error:
@@ -69,7 +69,7 @@ def script_words(text: str) -> list[str]:
 
 
 class Container:
-    """Runs the script in one replica. names: those of all replicas, in order."""
+    """Runs and supervises the script in one replica. `names` lists all replicas in order."""
 
     def __init__(self, service: str, names: list[str], metrics_port: int) -> None:
         self._service, self._names, self._metrics_port = service, names, metrics_port
@@ -77,7 +77,7 @@ class Container:
         self._is_stopped = False
 
     def run(self, command: list[str]) -> int:
-        """Run a command, after a crash again. Return its exit code. Raises CannotJoin."""
+        """Run a command, restart it after a crash, and return its exit code. Raise CannotJoin if the run ends before it joins."""
         for number in (signal.SIGTERM, signal.SIGINT, *FOR_SCRIPT):
             signal.signal(number, self._pass_on)
         code = self._run_once(command)

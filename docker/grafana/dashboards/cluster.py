@@ -356,7 +356,7 @@ def _processes() -> Section:
 
 
 def _other_algorithms() -> Section:
-    """Panels without a meaning if the peers share each batch, because then all have the same model and make the same steps."""
+    """Return the panels that do not apply to shared-batch, where all peers have the same model and step in sync."""
     return Section(
         "Algorithms other than shared-batch",
         [

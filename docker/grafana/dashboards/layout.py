@@ -32,13 +32,12 @@ class Section:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A selection list at the top of a dashboard. It lets the user choose for instance a run or some peers.
+    """A drop-down at the top of a dashboard, for example to select a run.
 
-    query: returns the values from which the user chooses.
-    several: whether the user can select several values. At first, all are selected.
-
-    The name of a variable with several values is a plural. Links between dashboards pass variables by name, so they never pass "All" to a
-    variable that needs one value.
+    Attributes:
+        name: Plural for a multi-select. Links between dashboards pass variables by name, so "All" never reaches a single-select.
+        query: Returns the choices.
+        several: Whether this is a multi-select. All values are selected initially.
     """
 
     name: str

@@ -236,10 +236,12 @@ def _traffic() -> list[AnyPanel]:
 
 
 def _column(metric: str, more: str, heading: str, unit: str) -> Query:
-    """Return the query for a column in the table of neighbours. metric: the metric whose values the column shows. more: further conditions
-    for its labels.
+    """Return the query for a column of the neighbour table, joined with the label `data_plane`.
 
-    The result also contains the label `data_plane`, which the table shows in a column of its own."""
+    Args:
+        metric: The metric to show.
+        more: Additional label matchers.
+    """
     selector = f"{EDGE_SELECTOR},{more}" if more else EDGE_SELECTOR
     joined = f"max by (neighbor) ({metric}{{{selector}}}) * on (neighbor) group_left (data_plane)"
     return Query(
@@ -339,7 +341,7 @@ def _settings() -> Section:
 
 
 def _other_algorithms() -> Section:
-    """Panels without a meaning if the peers share each batch, because then all have the same model and make the same steps."""
+    """Return the panels that do not apply to shared-batch, where all peers have the same model and step in sync."""
     return Section("Algorithms other than shared-batch", [*_round_panels(), *_exchange_panels()])
 
 

@@ -53,10 +53,13 @@ AnyPanel: TypeAlias = Builder[Panel]
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A query in PromQL, whose result a panel shows.
+    """A PromQL query of a panel.
 
-    legend: the name of a line in a chart, with {{label}} for the value of a label; in a table, the header of the column.
-    unit, decimals, thresholds: how a table shows the values of the column. Other panels do not use them.
+    Attributes:
+        legend: Series name, in which {{label}} expands to a label's value. In a table, the column header.
+        unit: Unit of the column (tables only).
+        decimals: Decimal places of the column (tables only).
+        thresholds: Colours of the column (tables only).
     """
 
     expr: str
@@ -67,9 +70,12 @@ class Query:
 
 
 def steps(base: str, *further: tuple[float, str]) -> tuple[Threshold, ...]:
-    """Return the colours in which a panel shows small and large values.
+    """Return the colour thresholds of a panel.
 
-    base: the colour of the smallest values. further: pairs of a threshold and the colour of the values above it."""
+    Args:
+        base: Colour below the first threshold.
+        further: Pairs of a threshold and the colour above it.
+    """
     return (Threshold(value=None, color=base), *(Threshold(value=value, color=color) for value, color in further))
 
 
@@ -86,10 +92,14 @@ def time_series(
     table_legend: bool = False,
     names: Mapping[str, str] | None = None,
 ) -> AnyPanel:
-    """Return a panel with a chart over time, which has a line for each series.
+    """Return a time series panel with one line per series.
 
-    stacked: fill the areas below the lines, and add them up. most: the upper end of the axis. limit: the value at which a dashed line is
-    drawn. names: the texts to show instead of some legends."""
+    Args:
+        stacked: Whether to draw stacked areas.
+        most: Maximum of the y axis.
+        limit: Value at which to draw a dashed line.
+        names: Display names that override some legends.
+    """
     legend = common.VizLegendOptions().show_legend(True).placement(values.LegendPlacement.BOTTOM)
     if table_legend:
         legend = legend.display_mode(values.LegendDisplayMode.TABLE).calcs(["mean", "max", "lastNotNull"])
@@ -138,8 +148,7 @@ def stat_panel(
     trend: bool = True,
     width: int = EIGHTH,
 ) -> AnyPanel:
-    """Return a panel with one large value and its recent curve. trend: if False, show the name of the series instead of its value, and no
-    curve."""
+    """Return a panel with one large value and a sparkline. If `trend` is False, it shows only the series name."""
     panel = (
         stat.Panel()
         .title(title)
@@ -186,9 +195,7 @@ def bar_gauge(
 
 
 def histogram(title: str, description: str, bucket_expr: str, *, unit: str, width: int = HALF) -> AnyPanel:
-    """Return a panel that shows how the values of a Prometheus histogram are distributed over time, as a heatmap.
-
-    bucket_expr: the PromQL expression for the rate of each bucket, with the label `le`."""
+    """Return a heatmap of a histogram over time. `bucket_expr` must give the rate of each bucket, with the label `le`."""
     query = Query(bucket_expr, "{{le}}")
     return (
         heatmap.Panel()
@@ -216,8 +223,7 @@ def state_timeline(
     *,
     width: int = HALF,
 ) -> AnyPanel:
-    """Return a panel with a coloured band for each series, which shows its state over time. texts: for each value of the series, the name
-    and the colour of the state."""
+    """Return a state timeline with one band per series. `texts` maps each value to the name and colour of a state."""
     return (
         statetimeline.Panel()
         .title(title)
@@ -245,9 +251,12 @@ def value_table(
     height: int = HIGH,
     links: Mapping[str, tuple[str, str]] | None = None,
 ) -> AnyPanel:
-    """Return a panel with a table of current values. It has a column for each query, and a row for each combination of the labels `key`.
+    """Return a table of current values, with one column per query.
 
-    links: for labels whose values are links: (the tooltip, the URL)."""
+    Args:
+        key: The labels that identify a row.
+        links: The (tooltip, URL) for each label whose values are links.
+    """
     renamed = {_value(at, len(columns)): query.legend for at, query in enumerate(columns)}
     order = {name: at for at, name in enumerate([*key, *renamed])}
     panel = (
@@ -278,9 +287,7 @@ def value_table(
 def label_table(
     title: str, description: str, query: Query, *labels: str, width: int = FULL, height: int = LOW
 ) -> AnyPanel:
-    """Return a panel with a table for an info metric. Such a metric has its information in its labels, for instance the options of a run.
-
-    labels: the labels that are shown, each in its own column. Each series has a row."""
+    """Return a table for an info metric, with one row per series and one column for each of `labels`."""
     order = {name: at for at, name in enumerate(labels)}
     include = {
         "includeByName": dict.fromkeys(labels, True),
@@ -305,8 +312,12 @@ def matrix(
     unit: str,
     thresholds: Sequence[Threshold],
 ) -> AnyPanel:
-    """Return a panel with a table of current values, coloured by value. down: the label whose values are the rows. across: the label of the
-    columns."""
+    """Return a matrix of current values, coloured by value.
+
+    Args:
+        down: The label that indexes the rows.
+        across: The label that indexes the columns.
+    """
     cells = {"type": "color-background", "mode": "gradient"}
     grouped = {"rowField": down, "columnField": across, "valueField": "Value", "emptyValue": "zero"}
     return (
@@ -326,10 +337,12 @@ def node_graph(
     nodes: Query,
     edges: Query,
 ) -> AnyPanel:
-    """Return a panel that draws a graph with current values at its nodes and edges.
+    """Return a node graph with current values on its nodes and edges. Units are shown verbatim.
 
-    nodes: its series must have the labels id and title. edges: its series must have the labels id, source and target. The units are shown
-    as text."""
+    Args:
+        nodes: A query with the labels id and title.
+        edges: A query with the labels id, source and target.
+    """
     renamed = {"Value #nodes": "mainstat", "Value #edges": "mainstat"}
     node_options = nodegraph.NodeOptions().main_stat_unit(nodes.unit)
     edge_options = nodegraph.EdgeOptions().main_stat_unit(edges.unit)
@@ -379,8 +392,7 @@ def _letter(at: int) -> str:
 
 
 def _value(at: int, of: int) -> str:
-    """Return the name that Grafana gives to the column with the values of a query. at: the position of the query. of: the number of
-    queries."""
+    """Return Grafana's name for the value column of query number `at`, in a panel with `of` queries."""
     return f"Value #{_letter(at)}" if of > 1 else "Value"
 
 

@@ -1,7 +1,6 @@
-"""Functions that return expressions of PromQL, the query language of Prometheus, for the dashboards.
+"""Builds PromQL expressions for the dashboards.
 
-selector: which series of a metric are used, for example `run="a",peer="0"`. by: the labels that the result keeps. It is summed over all
-others.
+In all functions, `selector` holds label matchers such as `run="a",peer="0"`, and `by` lists the labels to group by.
 """
 
 from __future__ import annotations
@@ -11,28 +10,29 @@ RATE = "[$__rate_interval]"
 
 
 def rate(metric: str, selector: str, *by: str) -> str:
-    """Return the PromQL expression for the increase of a counter per second. by: the labels that the result keeps. It is summed over all
-    others."""
+    """Return the expression for the per-second rate of a counter, grouped by the labels `by`."""
     return f"{_sum(by)} (rate({metric}{{{selector}}}{RATE}))"
 
 
 def share(metric: str, selector: str, *by: str, within: tuple[str, ...] = ()) -> str:
-    """Return the PromQL expression for how the increase of a counter is divided among the values of the labels `by`: a share from 0 to 1
-    for each value.
+    """Return the expression for each group's fraction of a counter's rate.
 
-    within: the shares are computed separately for each value of these labels, for instance for each run."""
+    Args:
+        by: The labels to group by.
+        within: Normalize separately for each value of these labels, for example per run.
+    """
     total = rate(metric, selector, *within)
     return f"{rate(metric, selector, *within, *by)} / on ({', '.join(within)}) group_left () {total}"
 
 
 def mean(metric: str, selector: str, *by: str, over: str = RATE) -> str:
-    """Return the PromQL expression for the mean of the values that a histogram or a summary has recorded. over: in which time."""
+    """Return the expression for the mean of a histogram or summary in the time range `over`."""
     total, count = (f"{_sum(by)} (rate({metric}_{part}{{{selector}}}{over}))" for part in ("sum", "count"))
     return f"{total} / {count}"
 
 
 def quantile(q: float, metric: str, selector: str, *by: str) -> str:
-    """Return the PromQL expression for a quantile of the values that a histogram has recorded. q: 0.5 for the median."""
+    """Return the expression for the `q`-quantile of a histogram."""
     return f"histogram_quantile({q}, {rate(metric + '_bucket', selector, *by, 'le')})"
 
 
@@ -48,8 +48,7 @@ def applied_samples(selector: str, *by: str) -> str:
 
 
 def copy_label(expr: str, label: str, new: str, text: str = "$1") -> str:
-    """Return a PromQL expression that copies a label of the series of `expr` to the label `new`. text: the new value, in which $1 stands
-    for the old one."""
+    """Return an expression that sets the label `new` to `text`, in which $1 expands to the value of `label`."""
     return f'label_replace({expr}, "{new}", "{text}", "{label}", "(.*)")'
 
 

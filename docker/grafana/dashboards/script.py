@@ -1,4 +1,4 @@
-"""Creates the dashboard "Script", which shows the machines of one `grapevine run`."""
+"""Creates the dashboard "Script", which shows the peers of one `grapevine run`."""
 
 from __future__ import annotations
 
@@ -53,19 +53,19 @@ def _in_state(*states: str) -> str:
 
 
 def _of_training(metric: str) -> str:
-    """Return the values of the peers that train with the others. Those of a fast-forward do not describe the run."""
+    """Restrict a metric to peers that are training. Values from a fast-forwarding peer are not representative."""
     return f"({metric}{{{RUN}}} and on (peer) {_in_state('training')})"
 
 
 def _named(expr: str, labels: str = "host") -> str:
-    """Add the host to the series of each peer. A peer that is gone keeps its name, because the others still compute its rows."""
+    """Add the host label to each peer's series. A dead peer keeps its label, because others still recompute its samples."""
     info = f"grapevine_script_info{{{RUN}}}"
     known = f"{info} or on (peer) last_over_time({info}[1h])"
     return f"({expr}) * on (peer) group_left ({labels}) topk by (peer) (1, {known})"
 
 
 def _lost(*states: str) -> str:
-    """Return how many others the peers in these states miss. One that is cut off misses all of them."""
+    """Return the expression for the most peers that any peer in these states has lost. A disconnected peer lost all others."""
     return f'max(sum by (peer) (grapevine_peers{{{RUN},state=~"suspect|left"}}) and on (peer) {_in_state(*states)})'
 
 
@@ -276,7 +276,7 @@ def _training() -> Section:
 
 def _sites() -> Section:
     def panel(title: str, description: str, metric: str, unit: str) -> AnyPanel:
-        """A site that was cut off has missed all others, so the panel has the median of all views."""
+        """Return a panel with the median over all peers, because a disconnected site reports all other sites as missing."""
         query = Query(f"quantile by (site) (0.5, {metric}{{{RUN}}})", "peer {{site}}")
         return time_series(title, f"{description} Only with --partition own.", query, unit=unit, width=THIRD)
 

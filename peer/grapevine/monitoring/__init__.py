@@ -1,1 +1,1 @@
-"""What a user can watch: Prometheus metrics, traces, the web page, the terminal and the report."""
+"""Observability: Prometheus metrics, traces, the web page, terminal output and the report."""

@@ -31,9 +31,11 @@ STOP_SECONDS: Final = 2.0
 
 
 class Evaluation:
-    """Evaluates the model of one peer while it trains. Without `--metrics-eval-every`, it does nothing.
+    """Periodically evaluates a peer's model during training. Does nothing without `--metrics-eval-every`.
 
-    snapshot: returns (number of finished rounds, copy [d] of the parameters). It runs on the event loop."""
+    Args:
+        snapshot: Returns the number of finished rounds and a copy [d] of the parameters. Runs on the event loop.
+    """
 
     def __init__(
         self, task: Task | None, config: Config, snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]]
@@ -65,7 +67,7 @@ class Evaluation:
             self._thread.start()
 
     async def stop(self) -> None:
-        """Make no more evaluations, and wait a short time until the present one has ended. May be called more than once."""
+        """Stop evaluating, and wait briefly for the current evaluation. Idempotent."""
         self._stopping.set()
         if self._thread.is_alive():
             await self._loop.run_in_executor(None, self._thread.join, STOP_SECONDS)
@@ -95,7 +97,7 @@ class Evaluation:
         log.error("the model is not evaluated any more: %s: %s", type(error).__name__, error)
 
     def _evaluate(self, evaluator: Evaluator) -> float:
-        """Evaluate the present model. Return how many seconds to wait before the next evaluation."""
+        """Evaluate the current model, and return the seconds to wait before the next evaluation."""
         request = asyncio.run_coroutine_threadsafe(self._snapshot(), self._loop)
         try:
             rounds, model = request.result(SNAPSHOT_SECONDS)
@@ -110,7 +112,11 @@ class Evaluation:
 
 
 def pause_after(seconds: float, cpu_seconds: float, every: float) -> float:
-    """Return how many seconds to wait before the next evaluation, so that evaluations use at most SHARE_OF_A_CORE.
+    """Return the pause in seconds that keeps evaluations below SHARE_OF_A_CORE.
 
-    seconds, cpu_seconds: the duration and the processor time of the last one. every: the wanted time from one evaluation to the next."""
+    Args:
+        seconds: Wall time of the last evaluation.
+        cpu_seconds: CPU time of the last evaluation.
+        every: Requested interval between evaluations.
+    """
     return max(every - seconds, cpu_seconds / SHARE_OF_A_CORE - seconds, 0.0)

@@ -1,6 +1,6 @@
 """Declare every Prometheus metric of a peer: its name, type, meaning and labels, and how to read its value.
 
-Some figures of the peer are metrics too; monitoring/report/figures.py declares them. Metrics without a function `read` are counted by
+Some statistics of the peer are metrics too; monitoring/report/figures.py declares them. Metrics without a function `read` are counted by
 `PeerMetrics` (prometheus_metrics.py). `python bench/pages/metrics_page.py` writes docs/reference/metrics.md from the declarations.
 
 Each value of a label needs memory in Prometheus. So the values must be fixed names or ids of peers, and no free text.
@@ -36,18 +36,20 @@ from grapevine_topology import Schedule
 
 @dataclass(frozen=True, slots=True)
 class MeteredPeer:
-    """The parts of a running peer from which its metrics are read. No method takes a lock, so Prometheus never waits for the training.
+    """The components of a running peer that its metrics read. Nothing takes a lock, so a scrape never waits for training.
 
-    trainer: what computes the gradients. With `--trainer auto`, this is what the peer has chosen.
-    broadcast: the links for messages to all peers, if the algorithm has such messages.
-    state: returns the state of the peer.
-    measure: returns the measurements for the figures of the peer, which `figures` declares.
-    deadline: returns how many seconds the peer waits for the vector of a neighbour.
-    link: returns the status of the link to a neighbour.
-    fates: the number of computed chunks, by what happened to them, for instance "finished" or "redone".
-    evaluation: evaluates the model at regular intervals, if the user wants this.
-    script: returns the status of the script, or None if the peer runs a task.
-    is_elastic: whether any number of machines may take part, so that none is missing."""
+    Attributes:
+        trainer: Where gradients are computed, with `--trainer auto` resolved.
+        broadcast: The broadcast links, if the algorithm uses them.
+        state: Returns the peer's state.
+        measure: Returns the measurements for the statistics declared in `figures`.
+        deadline: Returns the exchange timeout for a neighbour, in seconds.
+        link: Returns the status of the link to a neighbour.
+        fates: Chunk counts by outcome, such as "finished" or "redone".
+        evaluation: The periodic evaluation, if enabled.
+        script: Returns the script's status, or None for a task.
+        is_elastic: Whether any number of peers may join, so that empty slots do not count as missing peers.
+    """
 
     config: Config
     schedule: Schedule
@@ -89,10 +91,14 @@ Values = float | tuple[float, int] | Mapping[Any, float | tuple[float, int]] | N
 class Metric:
     """The declaration of one metric.
 
-    name: the name in queries, which ends with the unit and, for counters, `_total`. labels: an explanation of the values of each label, by
-    the name of the label. read: returns the present values. first: the values of the label that are exported from the start with the value
-    0. Prometheus would not see an increase if a counter first appeared with the value 1. buckets: the upper bounds of the buckets of a
-    histogram, without +Inf. is_summary: whether the metric has the sum and the number of the observed values."""
+    Attributes:
+        name: The name in queries. It ends with the unit and, for counters, `_total`.
+        labels: A description of each label's values.
+        read: Returns the current values.
+        first: Label values to initialize to 0. Prometheus sees no increase if a counter first appears with the value 1.
+        buckets: Upper bounds of the histogram buckets, without +Inf.
+        is_summary: Whether the metric exports the sum and count of its observations.
+    """
 
     name: str
     help: str
@@ -104,14 +110,14 @@ class Metric:
 
     @property
     def kind(self) -> str:
-        """The type that Prometheus knows. An info metric is always 1, and has the information in its labels."""
+        """The Prometheus metric type. An info metric is always 1 and carries its data in labels."""
         if self.name.endswith(("_total", "_info")):
             return "counter" if self.name.endswith("_total") else "info"
         return "summary" if self.is_summary else "histogram" if self.buckets else "gauge"
 
 
 def metrics_of(figures: type[PeerSummary]) -> list[Metric]:
-    """Return the metrics that this table of figures declares."""
+    """Return the metrics declared by the fields of a summary class."""
 
     def declare(name: str, meaning: str, source: Callable[[Measured], float]) -> Metric:
         def read(peer: MeteredPeer) -> float | None:
@@ -184,7 +190,7 @@ def _peers(peer: MeteredPeer) -> Values:
 
 
 def _rounds_behind(peer: MeteredPeer) -> Values:
-    """Prometheus can't compute this from grapevine_round, because it reads the peers at different times."""
+    """Return the lag behind the most advanced peer. Prometheus cannot derive it, because it scrapes peers at different times."""
     own = peer.coordination
     rounds = [held.member.round for other, held in own.members.held.items() if own.is_alive(other)]
     return max([own.round, *rounds]) - own.round

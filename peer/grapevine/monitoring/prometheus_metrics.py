@@ -23,11 +23,16 @@ EVERY_SECONDS: Final = 0.1
 
 
 class PeerMetrics(Collector):
-    """Counts events of one peer, and exports all metrics of the peer to Prometheus.
+    """Counts a peer's events, and exports all its metrics to Prometheus.
 
-    run, peer: the labels of every value.
-    options: the names of the options that two peers compare when they connect.
-    source: the running peer from which the other metrics are read; None before it runs."""
+    Args:
+        run: The `run` label of every series.
+        peer: The `peer` label of every series.
+        options: Names of the options that peers compare in the handshake.
+
+    Attributes:
+        source: The running peer that supplies the remaining metrics, or None before it starts.
+    """
 
     def __init__(self, run: str, peer: int, options: Collection[str] = ()) -> None:
         self.registry = CollectorRegistry()
@@ -50,16 +55,18 @@ class PeerMetrics(Collector):
                     self._counters[metric.name].labels(value)
 
     def neighbor(self, peer: int) -> None:
-        """Export the exchanges with a neighbour that missed the deadline from now on, so that Prometheus sees the first one as an increase.
-        All reasons for all neighbours would make the answer much longer."""
+        """Initialize a neighbour's missed-deadline counter, so that Prometheus sees its first increase.
+
+        The other reasons are not initialized, because that would make each scrape much larger.
+        """
         self._counters["grapevine_neighbor_missed_payloads_total"].labels(peer, "deadline")
 
     def closed_message(self, kind: str) -> None:
-        """Count a received CLOSED message. kind: one of `metrics.CLOSED_KINDS`."""
+        """Count a received CLOSED message under one of `metrics.CLOSED_KINDS`."""
         self._counters["grapevine_closed_words_total"].labels(kind).inc()
 
     def refused(self, field: str) -> None:
-        """Count a refused connection to another peer. field: the setting that differs, or another reason (`Refusal.field`)."""
+        """Count a refused connection under the mismatched setting or other reason (`Refusal.field`)."""
         self._counters["grapevine_refused_links_total"].labels(field if field in self._refusals else "other").inc()
 
     def dropped(self, reason: str) -> None:
@@ -102,8 +109,11 @@ class PeerMetrics(Collector):
                 yield _family(metric, self._never_lower(metric, values) if metric.kind == "counter" else values)
 
     def _never_lower(self, metric: Metric, values: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        """Return the values of a counter, but none below the last one. Prometheus would take the smallest fall for a restart, and count
-        the whole value again. A value can fall because another thread changes it, or because it is corrected."""
+        """Clamp a counter so that it never decreases.
+
+        A value can drop when it is corrected, or updated by another thread. Prometheus would treat that as a counter reset and count the
+        whole value again.
+        """
         last = self._exported.setdefault(metric.name, {})
         last.update({key: max(value, last.get(key, 0)) for key, value in values.items()})
         return last

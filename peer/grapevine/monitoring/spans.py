@@ -4,7 +4,7 @@
       mix        a computation of the algorithm, for instance the averaging of models
       chunk      the gradient of one chunk. Its parent is the round whose parameters it uses, even if it ends later
       exchange   the exchange of vectors with one neighbour, in one phase
-    leader, plan a change in a cluster of scripts with shared calls
+    leader, plan a change in a cluster of scripts on the default engine
 
 The span of an exchange has an OpenTelemetry link to the span that the neighbour records for the same exchange. For this purpose, each peer
 sends the id of its span to the neighbour when it opens the exchange, as a W3C traceparent on the control stream. This id may arrive before
@@ -51,7 +51,7 @@ _Edge = tuple[int, ExchangeKey]
 
 @dataclass(slots=True)
 class _Exchange:
-    """The OpenTelemetry span of an exchange with a neighbour. ended: when the exchange ended, in ns; None while it is in progress."""
+    """The span of an exchange with a neighbour. `ended` is its end time in ns, or None while it is in progress."""
 
     span: trace.Span
     outcome: asyncio.Future[Outcome]
@@ -125,12 +125,12 @@ class PeerSpans:
         self._round.end(now)
 
     def round_broken(self, error: Exception) -> None:
-        """End the span of a round that was cancelled or has failed. error: the reason."""
+        """End the span of a round that was cancelled or failed with `error`."""
         self._round.set_status(Status(StatusCode.ERROR, f"{type(error).__name__} {error}".strip()))
         self._round.end(self.now())
 
     def mixed(self, began: int) -> None:
-        """Record a span for a computation of the algorithm that ends now. began: its start, a result of `now`."""
+        """Record a mixing span from `began`, a result of `now()`, until now."""
         self._tracer.start_span("mix", self._round_context, start_time=began).end(self.now())
 
     # chunks

@@ -21,7 +21,7 @@ REPEAT_SECONDS = 120.0
 #: when the peer finishes more than KEEPS_UP_ABOVE of them.
 STRAGGLES_BELOW = 0.5
 KEEPS_UP_ABOVE = 0.75
-#: So many records or checks in a row must show a change before it is logged.
+#: This many records or checks in a row must show a change before it is logged.
 IN_A_ROW = 2
 #: The log counts that peer A waits for peer B if A has spent more than this share of its recent time on waiting for B.
 WAITS_ABOVE = 0.5
@@ -38,10 +38,14 @@ SIGN_SECONDS = 30.0
 class Event:
     """An entry of the event log.
 
-    id: unique for each event. number: larger than that of all earlier events. A repeated event gets a new number, so that the web page
-    shows it first. at: when the event last happened, in seconds since 1970. kind: lost, back, left, refused, edge, alone, straggler,
-    keeps-up, still, goes-on, joined, behind or differs. peer: the id of the peer that the event concerns. times: how often the event has
-    happened."""
+    Attributes:
+        id: Unique id.
+        number: Sequence number. A repeated event gets a new one, which moves it to the top of the page.
+        at: Unix time of the last occurrence.
+        kind: lost, back, left, refused, edge, alone, straggler, keeps-up, still, goes-on, joined, behind or differs.
+        peer: Id of the affected peer.
+        times: Number of occurrences.
+    """
 
     id: int
     number: int
@@ -54,8 +58,13 @@ class Event:
 
 @dataclass(slots=True)
 class _NewestRound:
-    """The newest known round of a peer. since: when it began, in seconds of the peer's training. before: how long the previous one lasted.
-    is_stalled: whether the log has already reported this."""
+    """The latest known round of a peer.
+
+    Attributes:
+        since: Start of the round, in seconds of the peer's training time.
+        before: Duration of the previous round.
+        is_stalled: Whether a stall was already logged.
+    """
 
     round: int
     since: float
@@ -64,16 +73,19 @@ class _NewestRound:
 
 
 class _Lasting:
-    """Finds the conditions that last for IN_A_ROW checks, so that short ones cause no event. A condition is any key, such as a peer."""
+    """Debounces conditions: one must hold for IN_A_ROW checks to be reported. A condition is any key, such as a peer id."""
 
     def __init__(self) -> None:
         self._checks: dict[Any, int] = {}
         self.reported: set[Any] = set()  # the conditions of which `update` has returned the beginning, but not the end
 
     def update(self, present: Collection[Any], over: Collection[Any] | None = None) -> tuple[list[Any], list[Any]]:
-        """Return (the conditions that have lasted long enough now, the earlier ones that have ended).
+        """Record one check, and return the newly confirmed conditions and the reported ones that ended.
 
-        present: the conditions that hold now. over: those that have ended, if these are not simply all others."""
+        Args:
+            present: The conditions that hold now.
+            over: The conditions that ended. Defaults to all that are not in `present`.
+        """
         self._checks = {key: self._checks.get(key, 0) + 1 for key in present}
         begun = sorted(key for key, checks in self._checks.items() if checks >= IN_A_ROW and key not in self.reported)
         ended = sorted(self.reported - set(present) if over is None else self.reported & set(over))
@@ -82,7 +94,11 @@ class _Lasting:
 
 
 class EventLog:
-    """The event log on the web page of one peer. shares_batches: whether the peers share each batch, so that none has its own one."""
+    """The event log on a peer's web page.
+
+    Args:
+        shares_batches: Whether each batch is sharded across the peers.
+    """
 
     def __init__(self, *, shares_batches: bool = False) -> None:
         self._shares_batches = shares_batches
@@ -113,8 +129,11 @@ class EventLog:
         self.events.append(Event(self._number, self._number, at, kind, peer, text, times))
 
     def check_record(self, member: Member, at: float, *, rests: bool = False) -> None:
-        """Log what has changed according to the newest record of a peer, for instance that the peer is slow now. rests: whether the others
-        make steps without this peer, because that is faster."""
+        """Log the changes in a peer's latest record, for example that it became a straggler.
+
+        Args:
+            rests: Whether the peer is idle because steps are faster without it.
+        """
         if not self._shares_batches:
             self._pace(member, at)
         if (script := member.digest.script) is not None:
@@ -144,10 +163,14 @@ class EventLog:
         broken: Collection[tuple[int, int]],
         at: float,
     ) -> None:
-        """Log each lost peer once, and when it is back. Log peers that are not lost, but can't exchange their models or have no connection.
+        """Log each connectivity problem once when it begins, and once when it ends.
 
-        lost: the peers that can't be reached now. left: those that have left the run. alone: those whose exchanges all fail. broken: the
-        pairs of neighbours without a connection."""
+        Args:
+            lost: Peers that are unreachable.
+            left: Peers that left the run.
+            alone: Peers whose exchanges all fail.
+            broken: Pairs of neighbours without a connection.
+        """
         self._lost_since = {peer: self._lost_since.get(peer, at) for peer in {*lost, *self._lost.reported}}
         begun, ended = self._lost.update(lost)
         for peer in begun:

@@ -1,9 +1,9 @@
-"""The table of the figures of a peer, for instance its training loss.
+"""Declares the statistics ("figures") of a peer, such as its training loss.
 
-`PeerSummary` declares each figure once: its name, type, meaning and source, and where it is shown. The report, `grapevine status --json`,
-`/state`, the metrics and the documentation read this table. After a change, run `python bench/pages/metrics_page.py`.
+`PeerSummary` declares each one once, with its name, type, description, source and outputs. The report, `grapevine status --json`,
+`/state`, the metrics and the documentation all derive from it. After a change, run `python bench/pages/metrics_page.py`.
 
-This module does not import torch, because `grapevine status` needs none.
+This module must not import torch, which `grapevine status` does not need.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ CLOSE_REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The measurements of a real or simulated peer, from which its figures are computed.
+    """Raw measurements of a real or simulated peer, from which `PeerSummary` is computed.
 
-    seconds: how long it has trained. computing, idle: how long its trainer has computed gradients, and how long it has not.
-    samples_of_workers: only for a parameter server: for each worker, how many of its samples have changed the model.
-    gain: how many times as fast as the fastest machine alone all machines make the steps. 0: the peers do not share their batches."""
+    Attributes:
+        seconds: Training time.
+        computing: Seconds spent computing gradients.
+        idle: Seconds not spent computing gradients.
+        samples_of_workers: On a parameter server, the applied samples of each worker.
+        gain: Speedup over the fastest single machine, or 0 if batches are not sharded.
+    """
 
     peer: int
     stop_reason: str
@@ -55,12 +59,12 @@ class Measured:
 
     @property
     def exchanging(self) -> float:
-        """For how many seconds the trainer was idle because of exchanges. It can also compute during an exchange."""
+        """Seconds of communication that did not overlap with computation."""
         return min(self.totals.seconds_exchanging, self.idle)
 
     @property
     def mixing(self) -> float:
-        """For how many seconds the trainer was idle because of the computations of the algorithm."""
+        """Seconds in which the trainer was idle while the algorithm mixed models."""
         return min(self.totals.seconds_mixing, self.idle - self.exchanging)
 
     @property
@@ -78,11 +82,18 @@ def figure(
     state: str = "",
     metric: str = "",
 ) -> T:
-    """Declare a figure in `PeerSummary`.
+    """Declare a statistic in `PeerSummary`. An empty name omits it from that output.
 
-    source: returns the value. report: whether the report has the figure. status, state, metric: the name of the figure in
-    `grapevine status --json`, in `/state` and in the metrics; empty if it is not there. A metric is a counter if its name ends with _total.
-    Only numbers can be metrics. A new figure in `status` or `state` must be a number too, because the messages have no own field for it."""
+    Metrics must be numbers. So must new entries of `status` and `state`, which have no dedicated protobuf field.
+
+    Args:
+        meaning: Description for the documentation and the metric help.
+        source: Returns the value.
+        report: Whether the report includes it.
+        status: Its name in `grapevine status --json`.
+        state: Its name in `/state`.
+        metric: Its Prometheus name. The suffix `_total` makes it a counter.
+    """
     shown = {"report": report, "status": status, "state": state, "metric": metric}
     declared: T = field(metadata={"meaning": meaning, "source": source, **shown})
     return declared
@@ -90,7 +101,7 @@ def figure(
 
 @dataclass(frozen=True, slots=True)
 class PeerSummary:
-    """The figures of one peer over its whole training."""
+    """The statistics of one peer over its whole training."""
 
     peer: int = figure("Id of the peer", lambda of: of.peer, status="peer")
     pid: int = figure("Process id", lambda of: os.getpid(), status="pid")
@@ -244,19 +255,18 @@ class PeerSummary:
 
     @classmethod
     def shown_in(cls, place: str, measured: Measured) -> dict[str, Any]:
-        """Return the figures that a place shows, with the names that they have there. place: "status", "state" or "metric"."""
+        """Return the statistics for the output "status", "state" or "metric", under their names in that output."""
         places = (declared.metadata for declared in fields(cls) if declared.metadata[place])
         return {shown[place]: shown["source"](measured) for shown in places}
 
     def as_dict(self) -> dict[str, object]:
-        """Return the figures that the report shows."""
+        """Return the statistics for the report."""
         # This is faster than dataclasses.asdict, which would copy the timeline.
         return {declared.name: getattr(self, declared.name) for declared in fields(self) if declared.metadata["report"]}
 
 
 def with_further(figures: Mapping[str, Any], known: Container[str]) -> dict[str, Any]:
-    """Return figures as the fields of a message or a record. Those without a field of their own are in its map `further`. known: the names
-    of the fields."""
+    """Convert statistics to the fields of a message or record. Names that are not in `known` go into the map `further`."""
     return {
         **{name: value for name, value in figures.items() if name in known},
         "further": {name: value for name, value in figures.items() if name not in known},

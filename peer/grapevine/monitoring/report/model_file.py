@@ -31,7 +31,7 @@ HEADER_BYTES = 512
 
 
 class NotSaved(Exception):
-    """The model can't be saved. The message is one sentence with the reason."""
+    """The model cannot be saved. The message gives the reason."""
 
 
 class ModelFile:
@@ -54,11 +54,17 @@ class ModelFile:
             log.warning("the final model may be lost: %s", full, extra=event("no-space", path=str(self.path)))
 
     def save(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
-        """Write the model to the file. Raise NotSaved if the model contains NaN or infinite values, or if it was never trained. Raise Fatal
-        if the file can't be written.
+        """Write the model to the file.
 
-        vector [d]: the parameters and float buffers. integers: the integer buffers by name. Buffers that are missing here keep the values
-        of a new model. facts: metadata for the file."""
+        Args:
+            vector: The flattened parameters and float buffers [d].
+            integers: Integer buffers by name. Missing ones keep their initial values.
+            facts: Metadata for the file.
+
+        Raises:
+            NotSaved: The model contains NaN or infinite values, or was never trained.
+            Fatal: The file cannot be written.
+        """
         if facts.get("rounds") == 0:
             raise NotSaved(f"the model is not saved, because no round was finished; {self.path} is unchanged")
         if not torch.isfinite(vector).all():
@@ -77,7 +83,7 @@ class ModelFile:
         self._file.write(pack(tensors, metadata).numpy().data)
 
     def close(self) -> None:
-        """Close the file, so that other runs can write to it. A second call does no harm."""
+        """Close the file, so that other runs can write to it. Idempotent."""
         self._file.close()
 
 

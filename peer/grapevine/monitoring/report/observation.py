@@ -9,19 +9,20 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-#: `mean_model` converts so many elements to float64 at a time. This copy fits into the cache of the processor.
+#: `mean_model` converts this many elements to float64 at a time. This copy fits into the cache of the processor.
 ELEMENTS = 1 << 15
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """One point of the loss curve of a cluster.
+    """One point of a cluster's loss curve.
 
-    - seconds: the time of the training at which the models were fetched. It begins when the last peer is ready.
-    - rounds: the number of rounds, as the mean over the peers. With a parameter server, the number of its rounds.
-    - loss: the loss of the mean model. With a parameter server, the loss of its model.
-    - consensus_distance: how far the models x_i of the peers are apart: sqrt(mean_i ||x_i - x_mean||^2).
-    - samples: how many samples have changed the model, over all peers.
+    Attributes:
+        seconds: When the models were fetched, counted from when the last peer was ready.
+        rounds: Mean number of rounds per peer, or the rounds of the parameter server.
+        loss: Loss of the mean model, or of the parameter server's model.
+        consensus_distance: sqrt(mean_i ||x_i - x_mean||^2) over the peers' models x_i.
+        samples: Applied samples of all peers.
     """
 
     seconds: float
@@ -57,8 +58,12 @@ def consensus_distance(models: Tensor, mean: Tensor) -> float:
 
 
 def time_at_loss(before: Observation | None, seen: Observation, target: float) -> float:
-    """Return when the loss reached the target, by linear interpolation, because there can be many rounds between two points. before: the
-    last point above the target, None if there is none. seen: the first point at or below it."""
+    """Return when the loss reached the target. Interpolate linearly, because evaluations can be many rounds apart.
+
+    Args:
+        before: The last point above the target, if any.
+        seen: The first point at or below the target.
+    """
     if before is None or not before.loss > seen.loss:
         return seen.seconds
     passed = (before.loss - target) / (before.loss - seen.loss)

@@ -28,7 +28,7 @@ class RecentRounds:
         self._seconds = 0.0  # how long the rounds in `_recent` lasted
 
     def digest(self, totals: Totals, exchanges: Exchanges, seconds: float) -> Digest:
-        """Return the statistics of this peer's recent rounds. seconds: the time since the training began."""
+        """Return the statistics of the recent rounds, at `seconds` of training time."""
         if totals.rounds > self._before[0].get("rounds", 0):
             self._recent = self._of_new_rounds(totals, exchanges)
         return self._spread(seconds - totals.last_round_ended, totals.typical_round_seconds)

@@ -33,13 +33,14 @@ _COUNTS = ("rounds_by_reason", "edges_lost")
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The measurements of a run, from which its report is created. They come from the launcher of real peers or from the simulator.
+    """The measurements of a real or simulated run, from which its report is built.
 
-    - error: the message of the error that ended the run, None if it succeeded.
-    - summaries: the summaries of all peers that ended regularly, and not because they failed or were killed.
-    - models: the final model [d] of each peer, by its id. Peers that did not answer are missing.
-    - lost: for each peer that failed or was killed, the reason as text, by its id.
-    - alone: the loss curve of one machine that trains alone, for comparison; empty if it was not measured.
+    Attributes:
+        error: The message of the error that ended the run, or None on success.
+        summaries: Summaries of the peers that exited cleanly.
+        models: The final model [d] of each peer that responded, by id.
+        lost: The reason for each peer that failed or was killed, by id.
+        alone: Loss curve of the single-machine baseline, or empty if it was not measured.
     """
 
     config: Config
@@ -127,7 +128,7 @@ def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], b
 
 
 def with_data_shares(summaries: Sequence[Mapping[str, Any]], config: Config) -> list[Mapping[str, Any]]:
-    """Return the summaries of the peers with two additional fields. `sample_share` is the part of all samples that a peer has computed.
+    """Return the summaries of the peers with two additional fields. `sample_share` is the fraction of all samples that a peer computed.
     `data_share` compares how much its data has influenced the model with the average peer: 1 means as much as the average.
 
     With a parameter server, a worker may not know how many of its last gradients were used. So the numbers in the summary of the parameter
@@ -161,8 +162,11 @@ def _corrected(row: Mapping[str, Any], samples: int, config: Config) -> Mapping[
 
 
 def totals(peers: Sequence[Mapping[str, Any]], config: Config) -> dict[str, Any]:
-    """Return the fields of the report that are totals over all peers. Without any peer, they are None. peers: the result of
-    `with_data_shares`, or the entries of the peers in the report."""
+    """Return the report fields that aggregate all peers. Without peers, they are None.
+
+    Args:
+        peers: The result of `with_data_shares`, or the peer entries of a report.
+    """
     chunks, kind = config.round_chunks, ALGORITHMS[config.algorithm]
     # If the peers have no common rounds, but a parameter server, only the rounds of the parameter server are steps of the model.
     server = None if kind.has_rounds else parameter_server_of(config)
@@ -171,7 +175,7 @@ def totals(peers: Sequence[Mapping[str, Any]], config: Config) -> dict[str, Any]
     shares = {row["peer"]: row["data_share"] for row in _computed(peers) if row["data_share"] is not None}
     least = min(shares, key=lambda peer: shares[peer], default=None)
     steps = [row for row in peers if server in (None, row["peer"])]
-    # A peer that rests or joins late gets the model after steps that it has not made, so only the number of the last step counts them all.
+    # An idle or late peer skips steps and copies the model, so only the last step number counts all steps.
     counter = "round" if kind.shares_batches else "rounds"
     known = {
         "rounds": max((row[counter] for row in steps), default=None),

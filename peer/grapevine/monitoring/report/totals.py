@@ -1,5 +1,4 @@
-"""Add up the measurements of a peer's rounds and exchanges. Its figures (figures.py) and its metrics show these totals. The training does
-not depend on them."""
+"""Accumulates the measurements of a peer's rounds and exchanges for its statistics and metrics. Training does not depend on them."""
 
 from __future__ import annotations
 
@@ -8,25 +7,28 @@ from dataclasses import dataclass, field
 
 from grapevine.protocols.gossip.round import RoundReport
 
-#: For so many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
+#: For this many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
 TIMELINE_ROUNDS = 300
-#: The training loss is the mean of so many rounds.
+#: The training loss is the mean of this many rounds.
 LOSS_ROUNDS = 32
 
 
 @dataclass(slots=True)
 class Exchanges:
-    """The time that a peer has spent on exchanges since its start, by neighbour.
+    """Cumulative exchange times of a peer, by neighbour.
 
-    seconds, number: the duration and the number of the successful exchanges. waited: how many seconds the rounds of this peer waited for
-    data after they were closed. The time of a round counts for the neighbour whose exchange ended last."""
+    Attributes:
+        seconds: Total duration of the successful exchanges.
+        number: Number of successful exchanges.
+        waited: Seconds spent waiting for data after a round closed, attributed to the neighbour whose exchange ended last.
+    """
 
     seconds: dict[int, float] = field(default_factory=dict)
     number: Counter[int] = field(default_factory=Counter)
     waited: dict[int, float] = field(default_factory=dict)
 
     def add(self, peer: int, seconds: float) -> None:
-        """Add a successful exchange with the neighbour `peer` to the totals. seconds: how long it took."""
+        """Record a successful exchange with `peer` that took `seconds`."""
         self.seconds[peer] = self.seconds.get(peer, 0.0) + seconds
         self.number[peer] += 1
 
@@ -108,7 +110,7 @@ class Totals:
         self._add_times(report)
 
     def count_alone(self, is_alone: bool) -> None:
-        """Record whether a peer that shares its batches has made the last round alone, because it has lost all other machines."""
+        """Record whether a peer that shards batches ran the last round alone, because it lost all other peers."""
         self.rounds_alone = self._rounds_cut_off = self._rounds_cut_off + 1 if is_alone else 0
 
     def _add_times(self, report: RoundReport) -> None:

@@ -24,14 +24,14 @@ from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.trackers")
 
-#: If the tracker is slow, so many points (the values of one time) wait in a queue. Further points are dropped.
+#: If the tracker is slow, this many points (the values of one time) wait in a queue. Additional points are dropped.
 MAX_QUEUED: Final = 1000
-#: At the end of a run, the tracker has so many seconds to write the last points.
+#: At the end of a run, the tracker has this many seconds to write the last points.
 CLOSE_SECONDS: Final = 30.0
 
 
 class Adapter(NamedTuple):
-    """The functions of one kind of experiment tracker. log: takes values and their step."""
+    """The interface to one experiment tracker. `log` takes the values and their step."""
 
     log: Callable[[dict[str, float], int], object]
     close: Callable[[], object]
@@ -83,7 +83,7 @@ class Tracker:
         self._thread.start()
 
     def log(self, values: Mapping[str, float | None], step: int) -> None:
-        """Send these values to the tracker later, without those that are None. step: the round to which they belong."""
+        """Queue the values of round `step` for the tracker, skipping those that are None."""
         if self._has_ended:
             return
         try:
@@ -92,7 +92,7 @@ class Tracker:
             log.warning("the experiment tracker is too slow, so a point was dropped", extra=event("tracker-slow"))
 
     def close(self, seconds: float = CLOSE_SECONDS) -> None:
-        """Wait until the tracker has written all values, but not longer than `seconds`. A second call does no harm."""
+        """Wait up to `seconds` for the tracker to write all values. Idempotent."""
         if self._has_ended:
             return
         self._has_ended, until = True, time.monotonic() + seconds
@@ -121,8 +121,14 @@ def _missing(config: Config, package: str | None) -> ConfigError:
 
 
 def open_tracker(config: Config, peer: int | None = None) -> Tracker | None:
-    """Return the object that sends values to the tracker of `--track`, None without this option. Raise ConfigError if the library is
-    missing or fails. peer: the id of the peer whose values are sent, None for those of the whole run."""
+    """Open the tracker that `--track` names, or return None without that option.
+
+    Args:
+        peer: Id of the peer to track, or None for the whole run.
+
+    Raises:
+        ConfigError: The tracker's library is missing or failed.
+    """
     if config.track is None:
         return None
     options = {name: str(value) for name, value in config.model_dump(mode="json", exclude_unset=True).items()}

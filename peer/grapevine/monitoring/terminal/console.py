@@ -95,7 +95,7 @@ class Reporter:
         self.as_json = as_json()
 
     def emit(self, sentence: str, name: str, *, style: str | None = None, **facts: object) -> None:
-        """Print a sentence, or with `--log-format json` log it as an event with these facts. style: a style of rich."""
+        """Print a message in a rich `style`. With `--log-format json`, log it as the event `name` with the fields `facts`."""
         if self.as_json:
             log.info("%s", sentence, extra=event(name, **facts))
         else:
@@ -119,9 +119,10 @@ class Reporter:
 
 
 def mention_default(config: Config) -> None:
-    """If the user has chosen an algorithm with which each peer computes whole batches, name the default, which shares them.
+    """Mention the default algorithm if the user chose one that does not shard batches.
 
-    Call this only when the run has been checked, because an invalid option causes only one line on standard error."""
+    Call this after validation, so that an invalid option prints nothing but its error.
+    """
     if "algorithm" in config.model_fields_set and not config.method.shares_batches and config.log_format == "text":
         hint = f"{config.algorithm} gives each peer whole batches; the default algorithm shards each batch across the peers"
         print_notice(hint)

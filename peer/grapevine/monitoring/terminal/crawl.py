@@ -45,10 +45,15 @@ class _Reached:
 
 
 class Crawl:
-    """Finds the peers of a cluster, and stores the status that each peer reports. Create, use and close a crawl on the same event loop.
+    """Discovers the peers of a cluster, and stores their statuses. Create, use and close it on the same event loop.
 
-    keyrings: the secrets and certificates to try. rows: the rows of the table for all peers that were ever found, by peer id. first: the
-    first status that a peer sent, which also describes the run."""
+    Args:
+        keyrings: The secrets and certificates to try.
+
+    Attributes:
+        rows: The table row of every peer found so far, by id.
+        first: The first status received, which also describes the run.
+    """
 
     def __init__(self, address: str, keyrings: Iterable[Keyring], timeout: float) -> None:
         self.rows: dict[int, Row] = {}

@@ -54,22 +54,22 @@ class ProgressView(Reporter):
         return None
 
     def note(self, sentence: str) -> None:
-        """Print a sentence that stays visible."""
+        """Print a message that stays visible."""
         self.emit(sentence, "said", style="dim")
 
     def show_status(self, sentence: str) -> None:
-        """Show a sentence about what the launcher does now. The next call may replace the sentence."""
+        """Show what the launcher is doing. The next call may replace the message."""
         self.note(sentence)
 
     def ready(self, address: str) -> None:
-        """Show that all peers train. address: that of one of them, for clients on this machine."""
+        """Announce that all peers are training, with the address of one of them for local clients."""
         peers = self._config.peers
         hint = "" if self.as_json else f"; to watch them in another terminal: grapevine top {address}"
         self.emit(f"{peers} peers train{hint}", "ready", style="dim", address=address, peers=peers)
         self._shown_at = time.monotonic()
 
     def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
-        """Show the loss of the cluster and the statuses of its peers. alone: the loss of one machine that trains alone."""
+        """Show the cluster's loss, the peers' statuses, and the loss of the single-machine baseline `alone`."""
         answering = [status for status in statuses if status is not None]
         if not curve or curve[-1].seconds < self._next:
             self._show_without_loss(answering)
@@ -112,13 +112,13 @@ class ProgressView(Reporter):
 
 
 def reason_of(statuses: Sequence[StatusReply | None]) -> str:
-    """Return a sentence about why the speed-up is far below the number of peers. Empty if it is not."""
+    """Return a message that names the bottleneck, or "" if the run scales well."""
     reason = _busiest(statuses).gain_reason
     return reason and f"the speedup is limited because {reason}"
 
 
 def gain_of(statuses: Sequence[StatusReply | None]) -> float:
-    """Return how many times as fast as the fastest machine alone the peers make their steps. 0: unknown."""
+    """Return the speedup over the fastest single machine, or 0 if it is unknown."""
     return _busiest(statuses).further.get("gain", 0.0)
 
 
@@ -129,7 +129,7 @@ def _busiest(statuses: Sequence[StatusReply | None]) -> StatusReply:
 
 
 def _rank(gain: float, samples: int) -> tuple[bool, int]:
-    """Return how well a peer measures the gain. One that rests reports 1, and a small part has much overhead."""
+    """Rank how reliable a peer's speedup estimate is. An idle peer reports 1, and overhead dominates a small shard."""
     return gain > 1, samples
 
 
@@ -182,7 +182,7 @@ def headline(config: Config, curve: Curve, alone: Curve = ()) -> Text:
 
 
 def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:
-    """Return a line with the time, the loss and the loss curve of the cluster, and one on the same axes for the machine `alone`."""
+    """Return the time, loss and sparkline of the cluster, and of the single-machine baseline on the same axes."""
     if not curve:
         return Text("evaluating the loss ...", style="not dim")
     name, points = model_name(config.algorithm), [*curve, *alone]
@@ -195,7 +195,7 @@ def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:
 
 
 def _progress_line(name: str, curve: Curve, points: Curve) -> Text:
-    """points: the points of all curves that have the same axes."""
+    """Return the time, loss and sparkline of one curve, with axes scaled to fit `points`."""
     text = Text(style="not dim")
     text.append(f"{curve[-1].seconds:6.1f} s  ", style="bold")
     text.append(f"loss of {name} ")
@@ -210,7 +210,7 @@ def model_name(algorithm: str) -> str:
 
 
 def _sparkline(curve: Curve, points: Curve, width: int = 26) -> str:
-    """Draw a curve as one line of block characters, on a logarithmic scale. points: those of all curves with the same axes."""
+    """Draw a curve as a logarithmic sparkline, with axes scaled to fit `points`."""
     logs = [math.log(seen.loss) for seen in points if math.isfinite(seen.loss) and seen.loss > 0]
     low, high = min(logs, default=0.0), max(logs, default=0.0)
     last = max(seen.seconds for seen in points) or 1.0
@@ -307,7 +307,7 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
 
 
 def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
-    """Return a text that says on how many samples the models were evaluated. name: "train" or "test", as in the report."""
+    """Describe how many samples of the data set `name` ("train" or "test") were evaluated."""
     evaluated, available = report[f"evaluated_{name}_samples"], report[f"{name}_samples"]
     return f"whole {adjective} set" if evaluated == available else f"{evaluated:,} of {available:,} {adjective} samples"
 
@@ -345,9 +345,10 @@ def gain_text(report: Mapping[str, Any]) -> str:
 
 
 def speed_up(report: Mapping[str, Any]) -> float | None:
-    """Return how many times as fast as the fastest peer alone all peers together are. None if it is not known.
+    """Return the speedup over the fastest peer alone, or None if it is unknown.
 
-    Real peers measure this. The steps of simulated ones consist only of gradients and messages, so it follows from their samples."""
+    Real peers measure it. Simulated steps consist only of computation and communication, so it follows from their throughput.
+    """
     if measured := max(report["peers"], key=lambda row: _rank(row.get("gain", 0.0), row["samples"])).get("gain"):
         return float(measured)
     rates = [row["samples"] / row["seconds_computing"] for row in report["peers"] if row["seconds_computing"]]

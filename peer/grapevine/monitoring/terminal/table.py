@@ -38,8 +38,13 @@ MAX_STATUSES = 64
 
 
 class Activity(NamedTuple):
-    """A part of the bar that shows how a peer uses its time. The status has its seconds in the field `seconds_NAME`. glyph: its block
-    character. plain: its character in terminals without block characters."""
+    """A segment of a peer's time bar.
+
+    Attributes:
+        name: Selects the status field `seconds_NAME`.
+        glyph: The block character.
+        plain: The ASCII fallback.
+    """
 
     name: str
     glyph: str
@@ -59,8 +64,13 @@ SCRIPT_SHARES = (SHARES[0], SHARES[2]._replace(name="waiting for peers"))
 
 
 class Rates(NamedTuple):
-    """The current rates of a peer. samples, rounds: their numbers per second. shares: the share of each activity of SHARES in the peer's
-    time. The sum of the shares is 1, or 0 before the peer trains."""
+    """The current rates of a peer.
+
+    Attributes:
+        samples: Samples per second.
+        shares: Fraction of time for each activity in SHARES. They sum to 1, or to 0 before training.
+        rounds: Rounds per second.
+    """
 
     samples: float
     shares: tuple[float, ...]
@@ -72,10 +82,13 @@ NO_RATES = Rates(0.0, (0.0,) * len(SHARES))
 
 @dataclass(slots=True)
 class Row:
-    """The row of one peer in the table of a cluster.
+    """One peer's row in the cluster table.
 
-    status: the newest status of the peer, None if the peer has never answered. answers: whether the peer answered the last request.
-    problem: why it did not answer."""
+    Attributes:
+        status: The latest status, or None if the peer never responded.
+        answers: Whether it responded to the last request.
+        problem: Why it did not respond.
+    """
 
     peer: int
     status: StatusReply | None = None
@@ -85,7 +98,7 @@ class Row:
     _past: deque[StatusReply] = field(default_factory=lambda: deque(maxlen=MAX_STATUSES))
 
     def update(self, status: StatusReply | None) -> None:
-        """Update the row with the answer to the last request. status: None if the peer did not answer."""
+        """Update the row with the latest status, or with None if the peer did not respond."""
         self.answers = status is not None
         if status is None:
             return
@@ -99,7 +112,7 @@ class Row:
         self.status, self.rates = status, self._rates(status)
 
     def _rates(self, new: StatusReply) -> Rates:
-        """Return the rates of the peer over the last SECONDS of its training. new: its newest status."""
+        """Return the peer's rates over the SECONDS before the status `new`."""
         old = self._past[0] if len(self._past) > 1 else StatusReply()
         seconds = new.seconds - old.seconds
         if seconds <= 0:  # training has ended, so return the rates of the whole run
@@ -133,7 +146,7 @@ class Row:
 
 
 def update_rows(rows: dict[int, Row], answers: Mapping[int, StatusReply | None]) -> None:
-    """Update the row of each peer with its answer, and add missing rows. answers: None for a peer that did not answer."""
+    """Update or add each peer's row. A status of None means that the peer did not respond."""
     for peer, status in answers.items():
         rows.setdefault(peer, Row(peer)).update(status)
 
@@ -164,7 +177,7 @@ SCRIPT_COLUMNS = {
     "time": ("time", 0),
     "sent": ("sent", WIDE),
 }
-#: These columns mean nothing if the peers share each batch: each one finishes its part, and the loss of a part is no measure of the model.
+#: These columns do not apply to sharded batches: every peer completes its shard, and a shard's loss says little about the model.
 _NOT_SHARED = ("loss", "completed", "age")
 HEADER_LINES = 2
 #: The text before the id of the parameter server, and the width of the terminal that it needs.
@@ -172,10 +185,12 @@ SERVER_MARK, MIN_MARKED_WIDTH = "server ", 47
 
 
 class Screen:
-    """A header, and below it the table of the peers, with the columns for which the terminal is wide enough.
+    """A header above the table of peers, with as many columns as fit the terminal.
 
-    spare: how many lines of an interactive terminal stay free; None shows all peers. span: the time span to which rates and shares of time
-    refer, as text for the legend."""
+    Args:
+        spare: Lines to leave free in an interactive terminal. None shows all peers.
+        span: Legend text for the time window of the rates.
+    """
 
     def __init__(self, header: Text, rows: Iterable[Row], spare: int | None = 1, span: str = RECENT) -> None:
         self._header = header
@@ -199,7 +214,7 @@ class Screen:
 
 
 def _table(rows: Sequence[Row], width: int, scripts: Sequence[ScriptStatus], *, plain: bool) -> Table:
-    """scripts: the statuses of all scripts of the run."""
+    """Build the table for `rows`. `scripts` has the statuses of all scripts, including those that are not shown."""
     columns, again = SCRIPT_COLUMNS if scripts else COLUMNS, rows_computed_again(scripts)
     mark = SERVER_MARK if width >= MIN_MARKED_WIDTH and any(row.is_parameter_server for row in rows) else ""
     width -= len(mark)
@@ -221,7 +236,7 @@ def _table(rows: Sequence[Row], width: int, scripts: Sequence[ScriptStatus], *, 
 
 
 def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | Text]:
-    """Return the known values of a row, by the name of the column. width: that of the table, without the mark."""
+    """Return the known cells of a row by column name. `width` is the table width without the mark."""
     bar = 20 if width >= WIDE else 12 if width >= NARROW else 6
     peer = f"{mark if row.is_parameter_server else ''}{row.peer}"
     cells: dict[str, str | Text] = {"peer": peer, "time": _time(row, bar, plain=plain)}
@@ -239,7 +254,7 @@ def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | T
 
 
 def _script_cells(script: ScriptStatus, num_again: int, width: int) -> dict[str, str | Text]:
-    """Return the further values of a script. num_again: how many of its rows others had to compute."""
+    """Return the additional cells of a script. `num_again` counts its samples that other peers recomputed."""
     spare = width - (WIDE - 4 if width >= WIDE else MEDIUM - 4 if width >= MEDIUM else NARROW)
     host, device = Text(printable(script.host)), Text(printable(script.device) or "-")
     host.truncate(7 + spare // 2, overflow="ellipsis")
@@ -301,12 +316,12 @@ def _neighbors(status: StatusReply, room: int) -> Text:
 
 
 def shares_batches(status: StatusReply) -> bool:
-    """Return whether the peers share each batch. Then all have the same model, and make the same steps."""
+    """Return whether each batch is sharded across the peers, so that all have the same model and step in sync."""
     return status.algorithm == "shared-batch"
 
 
 def script_of_run(statuses: Iterable[StatusReply]) -> ScriptStatus | None:
-    """Return the status of the script whose gain and progress are those of the run. None: the peers run a task."""
+    """Return the script status that represents the run's speedup and progress, or None for a task."""
     return representative((each.seconds, script) for each in statuses if (script := decode_script(each)) is not None)
 
 
@@ -336,7 +351,7 @@ def format_progress(script: ScriptStatus) -> str:
 
 
 def printable(text: str, limit: int = 64) -> str:
-    """Return text from a peer without control characters, at most so many characters."""
+    """Truncate text from a peer to `limit` characters, and replace its control characters."""
     return "".join(c if c.isprintable() else "?" for c in text[:limit])
 
 
@@ -369,6 +384,6 @@ def format_bytes(num_bytes: float) -> str:
 
 
 def by_reason(rounds: Mapping[str, int]) -> str:
-    """Return a text that says how many rounds ended for which reason. rounds: the number of rounds for each reason."""
+    """Format the number of rounds that ended for each reason, most frequent first."""
     most = sorted(rounds.items(), key=lambda x: -x[1])
     return ", ".join(f"{number:,} because {CLOSE_REASONS.get(reason, reason)}" for reason, number in most)

@@ -34,7 +34,7 @@ SEND_SECONDS = 0.25
 #: The loss curve ignores a peer whose newest record is older than this number of publishing intervals. It also ignores peers that are lost
 #: or have left.
 FORGET_AFTER = 5.0
-#: A peer counts as lost if its newest record is so many times as old as the usual interval between two records.
+#: A peer counts as lost if its newest record is this many times as old as the usual interval between two records.
 SILENT_INTERVALS = 6.0
 #: Exchanges that were dropped for these reasons cause no event, because the log has other events about the peer.
 KNOWN_REASONS = ("suspect", "left", "link_down")
@@ -49,23 +49,31 @@ OLD_AFTER = 3.0
 
 
 class PeerEnd(NamedTuple):
-    """The end of a peer's training. how: "finished", "stopped" or "failed". reason: a text for the user."""
+    """How a peer's training ended.
+
+    Attributes:
+        how: "finished", "stopped" or "failed".
+        reason: A message for the user.
+    """
 
     how: str
     reason: str
 
 
 class ClusterMonitor:
-    """The data about the whole cluster that one peer has. `full_state` and `state_update` return them as JSON.
+    """One peer's view of the whole cluster. `full_state` and `state_update` serialize it as JSON.
 
-    digest: returns the present statistics of this peer.
-    links: returns the status of its links.
-    every: how many seconds pass between two records of a peer.
-    about: the options of the run.
-    evaluation: returns the results of the latest evaluation of this peer's model on the test set, by name.
-    parts: returns which part of each batch every peer computes, if the peers share their batches. Peers without a part rest.
-    reason: returns why the peers are not much faster together than one of them, or an empty text.
-    end: returns how the training of this peer has ended, or None before that.
+    Args:
+        digest: Returns this peer's current statistics.
+        links: Returns the status of its links.
+
+    Attributes:
+        every: Seconds between two records of a peer.
+        about: The options of the run.
+        evaluation: Returns the latest test set results of this peer's model, by name.
+        parts: Returns each peer's fraction of the batch, if batches are sharded. Peers without a shard are idle.
+        reason: Returns a description of the bottleneck, or "" if the run scales well.
+        end: Returns how this peer's training ended, or None while it runs.
     """
 
     def __init__(
@@ -143,7 +151,7 @@ class ClusterMonitor:
             self._event_log.check_record(member, at, rests=self.rests(member.slot))
 
     def rests(self, peer: int) -> bool:
-        """Return whether the others make their steps without this peer, because that is faster."""
+        """Return whether a peer is idle because steps are faster without it."""
         if (held := self.held.get(peer)) is not None and (script := held.member.digest.script) is not None:
             return script.state == "resting"
         parts = self.parts()
@@ -191,7 +199,7 @@ class ClusterMonitor:
         ]
         self._event_log.check_waiting(recent, at)
         losses = [member.digest.train_loss for member in recent]
-        if self._shares_batches:  # then all have the same model, and each loss is that of a part of the batches
+        if self._shares_batches:  # then all have the same model, and each loss is that of one peer's shards
             losses = [mean_loss((member.digest.train_loss, member.digest.samples_per_second) for member in recent)]
         own_loss = own.digest.train_loss
         point = loss_point(own.digest.seconds, own_loss if math.isfinite(own_loss) else math.nan, losses)
@@ -277,7 +285,7 @@ def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]
 
 
 def _of_scripts(monitor: ClusterMonitor, now: float) -> dict[str, Any]:
-    """Return the status that stands for the whole run, and the rows of each peer that others had to compute."""
+    """Return the script status that represents the run, and how many samples of each peer were recomputed by others."""
     scripts = {j: script for j, held in monitor.held.items() if (script := held.member.digest.script) is not None}
     chosen = representative(
         (held.member.digest.seconds, scripts[j])
@@ -297,7 +305,7 @@ def _script(script: ScriptStatus) -> dict[str, Any]:
 def _shown(monitor: ClusterMonitor, edges: Sequence[tuple[int, int]]) -> dict[int, None]:
     """Choose the peers that the state contains, at most MAX_PEERS. Return their ids in ascending order, as the keys of a dict.
 
-    Any number of machines can join a run of scripts, so it has no missing peers."""
+    A script run is elastic, so it has no missing peers."""
     if monitor.about["task"] == SCRIPT and len(monitor.held) <= MAX_PEERS:
         return dict.fromkeys(sorted(monitor.held))
     if monitor.num_peers <= MAX_PEERS:

@@ -1,10 +1,10 @@
 """One HTTP connection to the web server of a peer, and the access control for its page, its data and its metrics.
 
-If the server listens only on this machine (loopback), all programs of the machine may read. The Host header of a request must then name
-this machine. Otherwise another site could point its own host name at 127.0.0.1 and read the responses in the user's browser (DNS
+If the server listens only on loopback, any local program may read. The Host header of a request must then name this
+host. Otherwise another site could point its own host name at 127.0.0.1 and read the responses in the user's browser (DNS
 rebinding).
 
-If other machines can connect, a client needs a read token of the cluster. It sends the token as `Authorization: Bearer TOKEN`, as a cookie,
+If other hosts can connect, a client needs a read token of the cluster. It sends the token as `Authorization: Bearer TOKEN`, as a cookie,
 or in the query (`/?token=TOKEN`). The server stores a token from the query in a cookie, and redirects the browser to the same address
 without it.
 """
@@ -37,10 +37,12 @@ HEADERS: Final = {
 
 
 class Connection(web.RequestHandler):
-    """One HTTP connection to a client, for instance a browser. If a request is not valid HTTP, the client receives a short explanation, and
-    the log has no traceback.
+    """An HTTP connection that answers malformed requests with a short explanation instead of logging a traceback.
 
-    count: called with the status of each error response that this class creates. options: those of `web.RequestHandler`."""
+    Args:
+        count: Called with the status of each error response that this class creates.
+        options: Passed to `web.RequestHandler`.
+    """
 
     __slots__ = ("_count", "_responding", "waiting_since")
 
@@ -85,10 +87,11 @@ def text_response(status: int, text: str) -> web.Response:
 
 
 class Access:
-    """Decides which requests the web server of a peer may answer.
+    """Access control for a peer's web server.
 
-    tokens: the read tokens, one of which a client must send. A cluster has two of them while it changes its secret. Without tokens, all
-    programs of this machine may read."""
+    Args:
+        tokens: The accepted read tokens; there are two during secret rotation. If empty, any local program may read.
+    """
 
     def __init__(self, tokens: Sequence[str]) -> None:
         self._tokens = tokens
@@ -138,9 +141,10 @@ def _unauthorized(reason: str) -> web.Response:
 
 
 def _is_this_machine(host: str) -> bool:
-    """Return whether the Host header of a request names this machine, and not a site in the internet. host: the value of the header.
+    """Return whether a Host header names the local host rather than an internet site.
 
-    IP addresses, `localhost` and names that end with `.localhost` name this machine, because no site can register them."""
+    IP addresses, `localhost` and `*.localhost` qualify, because no site can register them.
+    """
     name = host.rpartition(":")[0] if host.count(":") == 1 or "]:" in host else host
     name = name.strip("[]").rstrip(".").lower()
     if name == "localhost" or name.endswith(".localhost"):

@@ -18,7 +18,7 @@ from grapevine.monitoring.report.figures import CLOSE_REASONS, PeerSummary
 
 
 class Page(NamedTuple):
-    """policy: the Content-Security-Policy. It allows only the page's own script and style, and requests only to the peer."""
+    """The web page and its Content-Security-Policy, which allows only its own script and style, and requests to the peer."""
 
     html: bytes
     policy: str

@@ -24,7 +24,7 @@ from grapevine.monitoring.web.page import load_page
 
 log = logging.getLogger("grapevine.web")
 
-#: The limit for open event streams, over which the server sends updates to web pages. It refuses further ones with status 503.
+#: The limit for open event streams, over which the server sends updates to web pages. It refuses additional ones with status 503.
 MAX_STREAMS: Final = 200
 
 #: The number of seconds that a browser waits before it connects again.
@@ -42,7 +42,7 @@ UPDATE_SECONDS: Final = 1.0
 #: A connection is closed if the client has not sent a complete request after this number of seconds.
 REQUEST_SECONDS: Final = 30.0
 
-#: The state with which event streams begin is converted to JSON at most once in so many seconds, even if many browsers connect at once.
+#: The state with which event streams begin is converted to JSON at most once in this many seconds, even if many browsers connect at once.
 FULL_STATE_SECONDS: Final = 0.25
 
 #: A client is disconnected if it has not read all data that were sent to it after this number of seconds.
@@ -51,7 +51,7 @@ WRITE_SECONDS: Final = 10.0
 #: When the server stops, responses in progress may take this number of seconds.
 GRACE_SECONDS: Final = 0.5
 
-#: A peer that ends in order waits for the next request of Prometheus, until so many seconds after the last one. Otherwise, the end of a run
+#: A peer that exits cleanly waits for one more scrape, until this many seconds after the last one. Otherwise, the end of a run
 #: would look like a crash of all peers (docker/prometheus/rules).
 SCRAPE_SECONDS: Final = 7.0
 
@@ -67,7 +67,11 @@ class Metrics(Protocol):
 
 
 class WebServer:
-    """The HTTP server of one peer. Create, start and stop it on the same event loop. tokens: as in `Access`."""
+    """The HTTP server of one peer. Create, start and stop it on the same event loop.
+
+    Args:
+        tokens: The accepted read tokens. If empty, any local program may read.
+    """
 
     def __init__(self, monitor: ClusterMonitor, metrics: Metrics, tokens: Sequence[str] = ()) -> None:
         self._monitor = monitor
@@ -247,7 +251,7 @@ class WebServer:
 
 
 def server_sent(name: str, data: str) -> bytes:
-    """Return an event in the format of server-sent events. name: the type of the event. data: one line of text."""
+    """Encode a server-sent event of type `name`. `data` must be a single line."""
     return f"event: {name}\ndata: {data}\n\n".encode()
 
 
