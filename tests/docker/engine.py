@@ -86,13 +86,10 @@ class Project:
         variables = {"PEER_IMAGE": IMAGE, "DOCKER_SOCKET": engine_socket(), **self.environment}
         return docker("compose", *files, "--project-name", self.name, *words, timeout=timeout, environment=variables)
 
-    def up(self, *words: str) -> float:
-        """Start the containers of all peers, and wait until their health checks succeed. Return how many seconds this took. words: further
-        options, or the names of the services to start."""
-        began = time.monotonic()
+    def up(self, *words: str) -> None:
+        """Start the peers' containers, and wait until they are healthy. words: additional options, or the services to start."""
         options = ["--detach", "--wait", "--no-build", "--wait-timeout", str(int(READY_SECONDS)), *words]
         self.compose("--profile", "cpu", "up", *options, timeout=READY_SECONDS + 30)
-        return time.monotonic() - began
 
     def container(self, peer: int) -> str:
         return f"{self.name}-peer-{peer + 1}"

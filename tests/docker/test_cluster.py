@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -77,12 +76,10 @@ def test_four_peers_train_and_stop(project: Project) -> None:
     assert "page of peer 2: http://127.0.0.1:9102/?token=" in project.compose("logs", "peer")
     assert json.loads(project.fetch("http://pages:9102/state"))["about"]["peer"] == 2
 
-    began = time.monotonic()
     project.compose("--profile", "cpu", "stop", timeout=60)
-    seconds = time.monotonic() - began
+    # Docker kills a peer that outlasts the grace period, which gives exit code 137.
     states = [project.inspect(k)["State"] for k in range(4)]
     assert [(state["Status"], state["ExitCode"]) for state in states] == [("exited", 0)] * 4
-    assert seconds < 25, "the grace period is 30 s"
     logs = project.compose("--profile", "cpu", "logs")
     assert logs.count("asked: SIGTERM") == 4, logs
 

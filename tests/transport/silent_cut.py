@@ -152,8 +152,13 @@ async def request_status_repeatedly() -> None:
             await asyncio.sleep(0.1)
 
 
-def measure(seconds: float, *, reference: bool) -> dict[str, object]:
-    """Cut the network for `seconds`, and return the measured times. reference: whether to measure a plain gRPC channel, too."""
+def measure(seconds: float | None, *, reference: bool) -> dict[str, object]:
+    """Cut the network, and return the measured times.
+
+    Args:
+        seconds: Duration of the cut. With None, it lasts until both peers have dropped their connection.
+        reference: Whether to measure a plain gRPC channel too.
+    """
     with ExitStack() as stack:
         network = stack.enter_context(Network().up())
         peers = [stack.enter_context(start_peer(network, number).running()) for number in (0, 1)]
@@ -166,7 +171,10 @@ def measure(seconds: float, *, reference: bool) -> dict[str, object]:
                 raise SystemExit(f"a process did not print {text!r} within 60 s; its output: {process.lines}")
         cut_at = time.monotonic()
         network.cut()
-        time.sleep(seconds)
+        if seconds is not None:
+            time.sleep(seconds)
+        elif any(process.seconds_until("lost its link", cut_at, 60.0) is None for process in peers):
+            raise SystemExit("a peer kept its dead connection")
         noticed = [process.seconds_until(("continues without", "lost its link"), cut_at, 0.0) for process in peers]
         healed_at = time.monotonic()
         network.heal()
@@ -185,6 +193,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=60.0, help="Duration of the cut")
     parser.add_argument(
+        "--until-dropped", action="store_true", help="End the cut when both peers have dropped their connection"
+    )
+    parser.add_argument(
         "--plain", action="store_true", help="Run the reference channel; this program uses it internally"
     )
     parser.add_argument("--no-reference", action="store_true", help="Measure only the peers")
@@ -195,7 +206,7 @@ def main() -> None:
     signal.signal(
         signal.SIGTERM, lambda *_: sys.exit("stopped by SIGTERM")
     )  # this also stops the peers and deletes the namespaces
-    print(json.dumps(measure(a.seconds, reference=not a.no_reference)))
+    print(json.dumps(measure(None if a.until_dropped else a.seconds, reference=not a.no_reference)))
 
 
 if __name__ == "__main__":

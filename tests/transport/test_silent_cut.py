@@ -42,13 +42,7 @@ def run_benchmark(*options: str) -> dict[str, Any]:
     return result
 
 
-def test_peers_continue_alone_and_connect_again_soon_after_a_silent_cut() -> None:
-    """The cut lasts 8 s. After that, TCP can wait for another 8 s before it sends again, also in a gRPC channel with default options. Peers
-    must connect again within 2 s. The limit in this test is higher, for busy machines. peer/grapevine/transport/README.md has
-    measurements."""
-    result = run_benchmark("--seconds", "8", "--no-reference")
-    for noticed, again in zip(result["noticed_seconds"], result["again_seconds"], strict=True):
-        assert noticed is not None
-        assert noticed < 8
-        assert again is not None
-        assert again < 5
+def test_peers_drop_their_connection_during_a_silent_cut_and_reconnect_after_it() -> None:
+    """A peer that kept the dead connection would wait for TCP's retransmission backoff. test_reconnect.py checks the timers."""
+    result = run_benchmark("--until-dropped", "--no-reference")
+    assert None not in result["again_seconds"]

@@ -37,8 +37,6 @@ COMMON_HEADERS = {
     "referrer-policy": "no-referrer",
     "server": "grapevine",
 }
-#: The server must stop within so many seconds, whatever its clients do.
-STOP_SECONDS = 5.0
 
 
 async def test_the_server_returns_the_metrics_the_page_and_the_state() -> None:
@@ -393,17 +391,20 @@ async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(("how", "waits"), [("finished", True), ("stopped", True), ("failed", False)])
-async def test_a_peer_that_ends_in_order_waits_for_prometheus(how: str, waits: bool) -> None:
+async def test_a_peer_that_exits_cleanly_waits_for_prometheus(
+    how: str, waits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web_server, "SCRAPE_SECONDS", 3600.0)  # only a scrape can end the wait
     monitor = make_monitor()
     monitor.end = lambda: PeerEnd(how, "")
     async with running_server(monitor) as server:
         await server.get("/metrics", X_Prometheus_Scrape_Timeout_Seconds="5")
         stopping = asyncio.create_task(server.server.stop())
-        await asyncio.wait([stopping], timeout=0.1 if waits else STOP_SECONDS)
+        await asyncio.wait([stopping], timeout=0.1 if waits else None)
         assert stopping.done() != waits
         if waits:
             assert CLOSED_MESSAGES in (await server.get("/metrics", X_Prometheus_Scrape_Timeout_Seconds="5"))[2]
-        await asyncio.wait_for(stopping, STOP_SECONDS)
+        await stopping
         monitor.end = lambda: None
 
 

@@ -1,0 +1,41 @@
+"""Tests the timers that determine how soon a peer detects a dead connection and replaces it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from itertools import pairwise
+from unittest.mock import patch
+
+from grapevine.transport.grpc_channel import open_channel
+from tests.transport.memory import MemoryNetwork
+from tests.transport.rig import KEYRING, Recorder, identity
+from tests.virtual.trainer import in_virtual_time
+
+
+def test_grpc_is_configured_to_detect_and_replace_a_dead_connection_within_seconds() -> None:
+    with patch("grpc.aio.secure_channel") as secure_channel:
+        open_channel("127.0.0.1:7000", KEYRING.credentials())
+    options = dict(secure_channel.call_args.kwargs["options"])
+    assert options["grpc.keepalive_time_ms"] + options["grpc.keepalive_timeout_ms"] <= 4000
+    assert options["grpc.http2.ping_timeout_ms"] <= 4000
+    # gRPC uses the minimum backoff as the timeout of one attempt.
+    assert options["grpc.min_reconnect_backoff_ms"] + options["grpc.max_reconnect_backoff_ms"] <= 4000
+
+
+@in_virtual_time
+async def test_a_peer_keeps_retrying_every_second_during_a_long_outage() -> None:
+    attempts: list[float] = []
+
+    async def fail(peer: int, address: str) -> bool:
+        attempts.append(time.monotonic())
+        return False
+
+    network = MemoryNetwork()
+    transport = network.transport(identity(0))
+    with patch.object(transport, "_connect_once", fail):
+        await transport.start(Recorder())
+        transport.connect({1: network.address(1)})
+        await asyncio.sleep(600)
+        await transport.stop()
+    assert max(after - before for before, after in pairwise([*attempts, time.monotonic()])) < 1.1
