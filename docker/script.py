@@ -2,7 +2,7 @@
 
     python -P -m grapevine_docker.script SERVICE PORT METRICS_PORT
 
-The container starts as root, then switches to the owner of its working directory, so that the results belong to the user. The first replica of
+The container starts as root, then switches to the owner of its working directory, so that the user owns the results. The first replica of
 the service begins the run. While it is down, the others find each other through the name of the service.
 
 Docker would restart a failed script again and again, and a restart after the end of the others would repeat the training. So this program

@@ -133,7 +133,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Not contributing",
-                "Number of peers that are diverged, disconnected or excluded.",
+                "Number of peers that are mismatched, disconnected or excluded.",
                 Query(f"count({_in_state(*PROBLEMS)}) or vector(0)"),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),

@@ -210,7 +210,7 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         page = browser.new_page(viewport={"width": 390, "height": 844})
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#title")).to_have_text("Your script: 4 peers on alice, bob, <b>carol")
-        expect(page.locator("#facts")).to_contain_text("speedup over one machine1.4x")
+        expect(page.locator("#facts")).to_contain_text("speedup1.4x")
         expect(page.locator("#reason")).to_have_text("The speedup is limited because bob is slow.")
         expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
         expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sthe start 3.0 sthe link 1.0 s")

@@ -95,8 +95,8 @@ function drawHeader() {
   const running = [
     [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
     ["peers online", `${online.length} of ${numPeers()}`],
-    ["throughput (samples/s)", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
-    ...(online.includes(own) && gain && numPeers() > 1 ? [["speedup over one machine", `${gain.toFixed(1)}x`]] : []),
+    ["total samples/s", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
+    ...(online.includes(own) && gain && numPeers() > 1 ? [["speedup", `${gain.toFixed(1)}x`]] : []),
   ];
   const facts = [
     ...(current.end ? [] : running),
