@@ -1,9 +1,9 @@
-"""The table of the figures of a peer, for instance its training loss.
+"""Declares the statistics ("figures") of a peer, such as its training loss.
 
-`PeerSummary` declares each figure once: its name, type, meaning and source, and where it is shown. The report, `grapevine status --json`,
-`/state`, the metrics and the documentation read this table. After a change, run `python bench/pages/metrics_page.py`.
+`PeerSummary` declares each one once, with its name, type, description, source and outputs. The report, `grapevine status --json`,
+`/state`, the metrics and the documentation all derive from it. After a change, run `python bench/pages/metrics_page.py`.
 
-This module does not import torch, because `grapevine status` needs none.
+This module must not import torch, which `grapevine status` does not need.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ CLOSE_REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The measurements of a real or simulated peer, from which its figures are computed.
+    """Raw measurements of a real or simulated peer, from which `PeerSummary` is computed.
 
-    seconds: how long it has trained. computing, idle: how long its trainer has computed gradients, and how long it has not.
-    samples_of_workers: only for a parameter server: for each worker, how many of its samples have changed the model.
-    gain: how many times as fast as the fastest machine alone all machines make the steps. 0: the peers do not share their batches."""
+    Attributes:
+        seconds: Training time.
+        computing: Seconds spent computing gradients.
+        idle: Seconds not spent computing gradients.
+        samples_of_workers: On a parameter server, the applied samples of each worker.
+        gain: Speedup over the fastest single machine, or 0 if batches are not sharded.
+    """
 
     peer: int
     stop_reason: str
@@ -55,12 +59,12 @@ class Measured:
 
     @property
     def exchanging(self) -> float:
-        """For how many seconds the trainer was idle because of exchanges. It can also compute during an exchange."""
+        """Seconds of communication that did not overlap with computation."""
         return min(self.totals.seconds_exchanging, self.idle)
 
     @property
     def mixing(self) -> float:
-        """For how many seconds the trainer was idle because of the computations of the algorithm."""
+        """Seconds in which the trainer was idle while the algorithm mixed models."""
         return min(self.totals.seconds_mixing, self.idle - self.exchanging)
 
     @property
@@ -78,11 +82,18 @@ def figure(
     state: str = "",
     metric: str = "",
 ) -> T:
-    """Declare a figure in `PeerSummary`.
+    """Declare a statistic in `PeerSummary`. An empty name omits it from that output.
 
-    source: returns the value. report: whether the report has the figure. status, state, metric: the name of the figure in
-    `grapevine status --json`, in `/state` and in the metrics; empty if it is not there. A metric is a counter if its name ends with _total.
-    Only numbers can be metrics. A new figure in `status` or `state` must be a number too, because the messages have no own field for it."""
+    Metrics must be numbers. So must new entries of `status` and `state`, which have no dedicated protobuf field.
+
+    Args:
+        meaning: Description for the documentation and the metric help.
+        source: Returns the value.
+        report: Whether the report includes it.
+        status: Its name in `grapevine status --json`.
+        state: Its name in `/state`.
+        metric: Its Prometheus name. The suffix `_total` makes it a counter.
+    """
     shown = {"report": report, "status": status, "state": state, "metric": metric}
     declared: T = field(metadata={"meaning": meaning, "source": source, **shown})
     return declared
@@ -90,11 +101,11 @@ def figure(
 
 @dataclass(frozen=True, slots=True)
 class PeerSummary:
-    """The figures of one peer over its whole training."""
+    """The statistics of one peer over its whole training."""
 
     peer: int = figure("Id of the peer", lambda of: of.peer, status="peer")
-    pid: int = figure("Id of its process", lambda of: os.getpid(), status="pid")
-    cpu_seconds: float = figure("Processor time of its process", lambda of: time.process_time())
+    pid: int = figure("Process id", lambda of: os.getpid(), status="pid")
+    cpu_seconds: float = figure("CPU time of the process", lambda of: time.process_time())
     stop_reason: str = figure("Why it stopped", lambda of: of.stop_reason)
     seconds: float = figure(
         "Duration of the training so far, in seconds",
@@ -114,13 +125,13 @@ class PeerSummary:
         "Rounds in which the samples of this peer were not used", lambda of: of.totals.rounds_dropped
     )
     chunks: int = figure(
-        "Number of chunks whose gradients are in the model", lambda of: of.totals.chunks, status="chunks_finished"
+        "Chunks (micro-batches) whose gradients were applied", lambda of: of.totals.chunks, status="chunks_finished"
     )
     samples: int = figure(
-        "Samples whose gradients are in the model", lambda of: of.totals.samples, status="samples", state="samples"
+        "Samples whose gradients were applied", lambda of: of.totals.samples, status="samples", state="samples"
     )
     weight: float = figure(
-        "How much the data of this peer has changed the model, counted in batches", lambda of: of.totals.weight
+        "Total weight of this peer's data in the model updates, in batches", lambda of: of.totals.weight
     )
     samples_started: int = figure(
         "Samples whose computation began: the sum of `samples`, `samples_redone`, `samples_nonfinite`, `samples_dropped` and "
@@ -129,7 +140,7 @@ class PeerSummary:
         status="samples_started",
     )
     samples_redone: int = figure(
-        "Samples that were computed again (`--in-flight redo`)", lambda of: of.samples.redone, status="samples_redone"
+        "Samples that were recomputed (`--in-flight redo`)", lambda of: of.samples.redone, status="samples_redone"
     )
     samples_nonfinite: int = figure(
         "Samples that were dropped because of NaN or infinite gradients",
@@ -162,11 +173,13 @@ class PeerSummary:
         state="neighbor_distance",
     )
     seconds_computing: float = figure(
-        "Time in which the peer computed gradients", lambda of: of.computing, status="seconds_computing"
+        "Time spent computing gradients", lambda of: of.computing, status="seconds_computing"
     )
-    seconds_idle: float = figure("The remaining time", lambda of: of.idle)
-    seconds_exchanging: float = figure("Time in which it waited for data", lambda of: of.totals.seconds_exchanging)
-    seconds_mixing: float = figure("Time in which it combined models", lambda of: of.totals.seconds_mixing)
+    seconds_idle: float = figure("Time not spent computing gradients", lambda of: of.idle)
+    seconds_exchanging: float = figure(
+        "Time spent waiting for data from neighbours", lambda of: of.totals.seconds_exchanging
+    )
+    seconds_mixing: float = figure("Time spent mixing models", lambda of: of.totals.seconds_mixing)
     idle_waiting: float = figure(
         "Idle time of the trainer until other peers finished their batches",
         lambda of: of.idle - of.exchanging - of.mixing,
@@ -183,15 +196,17 @@ class PeerSummary:
         status="seconds_mixing",
     )
     idle_fraction: float = figure(
-        "Share of the time in which it computed no gradients",
+        "Fraction of the time not spent computing gradients",
         lambda of: of.idle_fraction or 0.0,
         status="idle_fraction",
     )
     finished_fraction: float = figure(
-        "Share of its batches that it computed", lambda of: of.totals.finished_fraction, status="finished_fraction"
+        "Fraction of its assigned batches that the peer completed",
+        lambda of: of.totals.finished_fraction,
+        status="finished_fraction",
     )
     max_staleness: int = figure(
-        "Greatest staleness of a gradient",
+        "Maximum gradient staleness, in model updates",
         lambda of: of.totals.max_staleness,
         status="max_staleness",
         state="max_staleness",
@@ -210,7 +225,7 @@ class PeerSummary:
         "Number of dropped exchanges for each reason", lambda of: dict(of.totals.edges_lost)
     )
     rounds_alone: int = figure(
-        "For how many rounds this peer has trained alone, because all its exchanges were dropped",
+        "Consecutive rounds in which this peer trained alone, because all its exchanges were dropped",
         lambda of: of.totals.rounds_alone,
         report=False,
         status="rounds_alone",
@@ -218,15 +233,15 @@ class PeerSummary:
         metric="grapevine_rounds_alone",
     )
     gain: float = figure(
-        "How many times as fast as the fastest machine alone the peers make the steps. 0: they do not share their batches",
+        "Speedup over the fastest single machine. 0 if the algorithm does not shard batches",
         lambda of: of.gain,
         status="gain",
         state="gain",
         metric="grapevine_gain_ratio",
     )
-    bytes_sent: int = figure("Bytes that it sent to other peers", lambda of: of.bytes_sent, status="bytes_sent")
+    bytes_sent: int = figure("Bytes sent to other peers", lambda of: of.bytes_sent, status="bytes_sent")
     bytes_received: int = figure(
-        "Bytes that came from other peers", lambda of: of.bytes_received, status="bytes_received"
+        "Bytes received from other peers", lambda of: of.bytes_received, status="bytes_received"
     )
     timeline: Sequence[Sequence[float]] = figure(
         "Four times for each of the first 300 rounds: when it began, when the peer finished its batch, when the round closed, and when it "
@@ -240,19 +255,18 @@ class PeerSummary:
 
     @classmethod
     def shown_in(cls, place: str, measured: Measured) -> dict[str, Any]:
-        """Return the figures that a place shows, with the names that they have there. place: "status", "state" or "metric"."""
+        """Return the statistics for the output "status", "state" or "metric", under their names in that output."""
         places = (declared.metadata for declared in fields(cls) if declared.metadata[place])
         return {shown[place]: shown["source"](measured) for shown in places}
 
     def as_dict(self) -> dict[str, object]:
-        """Return the figures that the report shows."""
+        """Return the statistics for the report."""
         # This is faster than dataclasses.asdict, which would copy the timeline.
         return {declared.name: getattr(self, declared.name) for declared in fields(self) if declared.metadata["report"]}
 
 
 def with_further(figures: Mapping[str, Any], known: Container[str]) -> dict[str, Any]:
-    """Return figures as the fields of a message or a record. Those without a field of their own are in its map `further`. known: the names
-    of the fields."""
+    """Convert statistics to the fields of a message or record. Names that are not in `known` go into the map `further`."""
     return {
         **{name: value for name, value in figures.items() if name in known},
         "further": {name: value for name, value in figures.items() if name not in known},
