@@ -101,7 +101,7 @@ def _files_in(folder: Path) -> Sequence[Path]:
 def _matching(path: Path, facts: Snapshot, fingerprint: str) -> CheckpointFile:
     if facts.fingerprint != fingerprint:
         raise ConfigError(
-            f"--resume: {path} contains another model, of task {facts.settings.get('task')}; choose another folder, or use --resume never"
+            f"--resume: {path} has a different model, of task {facts.settings.get('task')}; choose another folder, or use --resume never"
         )
     return CheckpointFile(facts.round, facts.samples_clock, path)
 
@@ -122,7 +122,9 @@ class CheckpointFolder:
             raise ConfigError(f"--checkpoint: can't write the folder {self.path}: {error.strerror}") from None
         if self._lock is not None and not lock(self._lock):
             self.close()
-            raise ConfigError(f"--checkpoint: another process writes to {self.path}; stop it, or choose another folder")
+            raise ConfigError(
+                f"--checkpoint: another process is writing to {self.path}; stop it, or choose another folder"
+            )
         for unfinished in self.path.glob("*.partial"):  # a process was killed while it wrote them
             unfinished.unlink(missing_ok=True)
 

@@ -171,7 +171,7 @@ def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | N
             return found
     if damaged:
         raise ConfigError(
-            f"--checkpoint: {damaged[max(damaged)]}, and there is no intact one; choose another folder to begin again"
+            f"--checkpoint: {damaged[max(damaged)]}, and there is no intact checkpoint; choose another folder to start from scratch"
         )
     return None
 

@@ -49,7 +49,7 @@ class ScriptOptimizer:
             self.format, self.former_steps = 3, position
 
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
-        raise RuntimeError("this algorithm makes the steps itself, so it can't train a script")
+        raise RuntimeError("this algorithm performs the optimizer steps itself, so it can't train a script")
 
     def learning_rate(self, samples_clock: int) -> float:
         raise RuntimeError("this algorithm needs the learning rate, so it can't train a script")

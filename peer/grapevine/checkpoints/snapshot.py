@@ -136,11 +136,11 @@ def read(path: Path, *, values: bool = True) -> Snapshot:
 def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
     """Create a snapshot from the two parts of a file. Raises BadSnapshot. tensors: None for empty ones."""
     if not isinstance(metadata, dict) or "snapshot" not in metadata:
-        raise BadSnapshot("is not a checkpoint of Grapevine")
+        raise BadSnapshot("is not a Grapevine checkpoint")
     try:
         if int(metadata["format"]) > FORMAT:
             raise NewerSnapshot(
-                f"has format {metadata['format']}, but this version of Grapevine reads no format after {FORMAT}; update Grapevine"
+                f"has format {metadata['format']}, but this version of Grapevine only reads formats up to {FORMAT}; update Grapevine"
             )
         snapshot = Snapshot(**_with_tensors(json.loads(metadata["snapshot"]), tensors))
     except BadSnapshot:
@@ -169,7 +169,7 @@ def _without_tensors(tree: Tree, path: str, tensors: dict[str, Tensor]) -> Any:
     pairs, because its keys may be numbers."""
     if isinstance(tree, Tensor):
         if tree.dtype not in DTYPES:
-            raise BadSnapshot(f"can't hold {path}, which is {tree.dtype}")
+            raise BadSnapshot(f"can't store {path}, which is {tree.dtype}")
         tensors[path] = tree
         return {"tensor": path}
     if isinstance(tree, Mapping):
@@ -179,7 +179,7 @@ def _without_tensors(tree: Tree, path: str, tensors: dict[str, Tensor]) -> Any:
         return {"list": [_without_tensors(value, f"{path}.{i}", tensors) for i, value in enumerate(tree)]}
     if tree is None or isinstance(tree, bool | int | float | str):
         return tree
-    raise BadSnapshot(f"can't hold {path}, which is a {type(tree).__name__}")
+    raise BadSnapshot(f"can't store {path}, which is a {type(tree).__name__}")
 
 
 def _with_tensors(tree: Any, tensors: Mapping[str, Tensor] | None) -> Tree:

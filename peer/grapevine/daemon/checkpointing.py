@@ -69,7 +69,7 @@ class Checkpointing:
         if (aside := self._folder.begin(samples_clock, continues=continues)) is not None:
             log.log(
                 logging.INFO if self._config.resume == "never" else logging.WARNING,
-                "peer %d: %s had checkpoints of a later state than this run begins with; they are in %s now",
+                "peer %d: %s had checkpoints that are newer than this run's initial state; they were moved to %s",
                 *(self._peer, self._folder.path, aside),
                 extra=event("checkpoints-moved", path=str(aside)),
             )

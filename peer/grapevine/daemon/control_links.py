@@ -268,7 +268,7 @@ class ControlLinks:
             after.state is State.TRAINING and after.incarnation and (before is None or before.state is not after.state)
         ):
             back = event("peer-back", origin=slot, round=self.round)
-            log.warning("peer %d: peer %d takes part again after a restart", self.peer, slot, extra=back)
+            log.warning("peer %d: peer %d rejoined after a restart", self.peer, slot, extra=back)
             self._monitor.restarted(slot)
 
     def on_link_up(self, peer: int, process: int) -> None:

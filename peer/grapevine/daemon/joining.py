@@ -184,7 +184,7 @@ class Joining:
             return
         waited = f"{self._config.start_timeout:g} s"
         if self._refusal:
-            message = f"the other peers train, but no neighbour sent its model within {waited}: {self._refusal}"
+            message = f"the other peers are training, but no neighbour sent its model within {waited}: {self._refusal}"
             raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {message}")
         addresses, present = self._neighbors.addresses, self._present()
         absent = self._neighbors.missing() or [j for j in range(self._config.peers) if j not in present]
@@ -374,7 +374,7 @@ class JoiningWithState(Joining):
             message = "its own checkpoint" if owner is None else f"the checkpoint of peer {owner}"
             self.resumed = f"round {start.round}, from {message}"
             if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
-                self.resumed += f"; {before} has trained it, and {self._config.algorithm} continues"
+                self.resumed += f"; it was trained with {before}, and continues with {self._config.algorithm}"
             log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=start.round))
         offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
         self._control.announce(State.READY, start_clock=start_clock, checkpoints=offer[-MAX_CHECKPOINTS:])

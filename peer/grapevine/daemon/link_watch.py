@@ -25,7 +25,7 @@ LIVE_FOR: Final = 7.0
 #: The link to a live peer is missing if it has been down or silent for so long. A forwarded link can take 8 s to come up.
 MISSING_AFTER: Final = 10.0
 CURE: Final = (
-    "The training can slow down or wait. Check the firewalls: all peers must be able to connect to one common peer"
+    "Training may slow down or stall. Check the firewalls: all peers must be able to connect to one common peer"
 )
 
 

@@ -314,13 +314,13 @@ class Peer(BasePeer):
     def _on_chunk(self, event: ChunkEvent) -> None:
         error, name = event.error, f"peer {self.peer}"
         if isinstance(error, GradientWorkerDied):
-            self._fail(Fatal(ExitCode.LOST, f"{name}: the process of its trainer {error}"))
+            self._fail(Fatal(ExitCode.LOST, f"{name}: its trainer process {error}"))
         elif error is not None:
             kind = "" if isinstance(error, GradientWorkerFailed) else f"{type(error).__name__}: "
             self._fail(Fatal(ExitCode.TASK, f"{name}: the task failed: {kind}{error}"))
         elif event.nonfinite_in_a_row >= NONFINITE_LIMIT:
             why = f"{event.nonfinite_in_a_row} chunks in a row had NaN or infinite gradients"
-            self._fail(Fatal(ExitCode.NONFINITE, f"{name}: {why}; lower --lr or look at the data"))
+            self._fail(Fatal(ExitCode.NONFINITE, f"{name}: {why}; lower --lr or check the data"))
         self.control.state_changed.set()
 
     # the model and the figures

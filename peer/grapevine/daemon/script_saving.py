@@ -77,7 +77,7 @@ class ScriptSaver:
         try:
             newest, age = files.newest_header(self.folder) or (None, math.inf)
             if newest is not None and newest.words not in (self.words, self._older_words):
-                return f"{self.folder} has those of `{' '.join(newest.words)}`; give each training its own folder"
+                return f"{self.folder} contains checkpoints of `{' '.join(newest.words)}`; give each run its own folder"
             if is_final or newest is None or (newest.position < header.position and self._has_turn(newest, age)):
                 self._own = _identity(write(newest))
         except OSError as error:

@@ -249,7 +249,7 @@ class Snapshots:
         algorithm = self._parts.algorithm
         with self._runner.master.lock:
             if snapshot.fingerprint != self._parts.fingerprint or not _fits(snapshot.model, algorithm.state.params):
-                raise BadSnapshot("holds another model")
+                raise BadSnapshot("holds a different model")
             if not is_finite(snapshot.model):
                 raise BadSnapshot("holds a model with NaN or infinite values")
             values: list[tuple[str, object, object]] = []  # (name, present value, saved value)

@@ -173,7 +173,7 @@ class TaskSteps:
 
     async def allocate(self, num_bytes: int) -> Tensor:
         if num_bytes > self._snapshots.max_bytes:
-            raise ValueError(f"its state has {num_bytes:,} bytes, which is too much")
+            raise ValueError(f"its state has {num_bytes:,} bytes, which exceeds the size limit")
         self._memory = torch.empty(num_bytes, dtype=torch.uint8)
         return self._memory
 

@@ -193,6 +193,6 @@ async def _stop_if_too_late(step: Step, log: Path) -> bool:
             if any(map(JOINED.search, lines)):
                 return False
         if has_ended:
-            print_notice(f"task {step.task} ends, because the first task has ended before this one could join")
+            print_notice(f"task {step.task} is exiting, because the first task ended before this one could join")
             signal.raise_signal(signal.SIGTERM)
             return True

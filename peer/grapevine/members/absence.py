@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 
 #: Why the data of a site can be missing, each with its text for people.
 CAUSES: Final = {
-    "absent": "it has never joined",
-    "lost": "it has failed or is cut off",
+    "absent": "it never joined",
+    "lost": "it failed or is unreachable",
     "skipping": "it has not caught up with the others",
-    "ended": "its training has ended early",
-    "stalled": "it has stopped making steps",
+    "ended": "its training ended early",
+    "stalled": "its training stalled",
 }
 #: A model has probably forgotten a site after so many steps without it.
 FORGETTING_STEPS: Final = 10

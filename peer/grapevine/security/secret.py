@@ -39,7 +39,7 @@ def check_secret(secret: str) -> str:
     secret = secret.strip()
     if len(secret) < MIN_CHARACTERS or len(set(secret)) < 8:
         raise InvalidSecret(
-            f"a secret has at least {MIN_CHARACTERS} random characters, this one has {len(secret)}; create one with: grapevine secret"
+            f"a secret needs at least {MIN_CHARACTERS} random characters, this one has {len(secret)}; create one with: grapevine secret"
         )
     return secret
 

@@ -66,11 +66,9 @@ def partition(labels: NDArray[np.int64], num_peers: int, scheme: str, alpha: flo
     if scheme not in SCHEMES:
         raise PartitionError(f"partition {scheme!r} is unknown; {suggest(scheme, SCHEMES)}.")
     if num_peers < 1 or len(labels) < num_peers:
-        raise PartitionError(f"{len(labels)} samples cannot be divided among {num_peers} peers: use fewer peers.")
+        raise PartitionError(f"{len(labels)} samples cannot be partitioned among {num_peers} peers: use fewer peers.")
     if scheme == "dirichlet" and not alpha > 0:
-        raise PartitionError(
-            f"partition alpha is {alpha}, but must be above 0 (0.1: very different data on each peer, 100: nearly iid)."
-        )
+        raise PartitionError(f"partition alpha is {alpha}, but must be above 0 (0.1: highly non-IID, 100: nearly IID).")
     rng = generator(seed, f"partition-{scheme}")
     order = permutation(rng, len(labels))
     match scheme:

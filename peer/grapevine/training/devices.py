@@ -21,8 +21,8 @@ def device_of_peer(name: str, peer: int) -> torch.device:
     count = getattr(getattr(torch, kind, None), "device_count", int)()
     if not count:
         raise ConfigError(
-            f"--device: torch {torch.__version__} finds no {kind.upper()} device here; use cpu, or a machine with a GPU and torch's build "
-            "for it"
+            f"--device: torch {torch.__version__} finds no {kind.upper()} device here; use cpu, or a host with a GPU and a matching "
+            "torch build"
         )
     if index and int(index) >= count:
         raise ConfigError(f"--device: there is no {name}; the last device here is {kind}:{count - 1}")

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from grapevine.transport.client import PeerClient
 
-#: How long this peer refuses a process that has sent invalid data: after the first fault, and at most. Each fault multiplies the time by 4.
+#: How long this peer refuses a process that sent invalid data: after the first fault, and at most. Each fault multiplies the time by 4.
 FAULT_SECONDS: Final = (1.0, 60.0)
 
 #: While a link is forwarded, the peers try a direct one after each such pause.
@@ -291,7 +291,7 @@ class Transport(ABC):
         peer = remote.peer
         fault = self._faults.get(peer)
         if fault is not None and fault.process == remote.process and fault.until > time.monotonic():
-            return Refusal("data", f"peer {peer} has sent invalid data to peer {self.identity.peer}")
+            return Refusal("data", f"peer {peer} sent invalid data to peer {self.identity.peer}")
         link = self._links.get(peer)
         if link and link.session.process != remote.process and await link.control.is_alive(self._connect_seconds / 2):
             sentence = f"peer {self.identity.peer} already has a link to another running process of peer {peer}"

@@ -219,7 +219,7 @@ class PeerClient:
                 if content.is_complete:
                     return frame.key
         except TimeoutError:
-            raise PeerUnreachable(f"the peer at {self._address} has sent nothing for {frame_timeout:g} s") from None
+            raise PeerUnreachable(f"the peer at {self._address} sent nothing for {frame_timeout:g} s") from None
         except grpc.aio.AioRpcError as error:
             raise self._explain(error, timeout or 0.0) from error
         finally:

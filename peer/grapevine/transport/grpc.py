@@ -420,7 +420,7 @@ class GrpcTransport(Transport):
     async def _snapshot(self, request: wire.SnapshotRequest, context: Context) -> None:
         slots = self._complete_snapshots if request.complete or request.of_script else self._snapshots
         if slots.locked():
-            why = "it already sends too many snapshots; try again later"
+            why = "it is already sending too many snapshots; try again later"
             await end(context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
         try:
             async with slots:
@@ -432,7 +432,7 @@ class GrpcTransport(Transport):
                     else:
                         state = await self._service.script_weights()
                     if state is None:
-                        await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it has no state to copy at present")
+                        await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it currently has no state to copy")
                     round_, vector, dtype = 0, state, DType.BYTES
                 else:
                     if (model := await self._service.snapshot()) is None:

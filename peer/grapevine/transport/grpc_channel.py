@@ -134,8 +134,8 @@ def listen_error(address: str) -> OSError:
         return OSError(errno.EADDRNOTAVAIL, f"there is no host {host}")
     except OSError as error:
         if error.errno == errno.EADDRNOTAVAIL:
-            cure = "if a router or a container passes connections on to it, add --listen 0.0.0.0:PORT"
-            return OSError(error.errno, f"this machine does not have the address {host}; {cure}")
+            cure = "if a router or a container forwards connections to it, add --listen 0.0.0.0:PORT"
+            return OSError(error.errno, f"this host does not have the address {host}; {cure}")
         if error.errno != errno.EADDRINUSE:
             return OSError(error.errno, f"{address}: {error.strerror}")
     return OSError(errno.EADDRINUSE, f"another process uses {address}")
@@ -148,8 +148,8 @@ def refusal_of(address: str, details: str) -> Refusal | None:
     if "Hostname Verification" in details:
         return Refusal("peer", f"the peer at {address} is not the expected one")
     if "CERTIFICATE_VERIFY_FAILED" in details:
-        advice = "use that of its cluster (--secret-file FILE)"
-        return Refusal("secret", f"the peer at {address} has another secret; {advice}")
+        advice = "use the secret of its cluster (--secret-file FILE)"
+        return Refusal("secret", f"the peer at {address} has a different secret; {advice}")
     if "WRONG_VERSION_NUMBER" in details:
         return Refusal("secret", f"the server at {address} is not a Grapevine peer")
     return None

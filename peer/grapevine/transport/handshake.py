@@ -82,7 +82,7 @@ def other_release(release: str) -> str:
     """Return the end of a sentence about a peer with this version of Grapevine. It is empty if this peer has the same one."""
     if (release := release or "0.1.0") == __version__:  # 0.1.0 does not send its version
         return ""
-    return f"has Grapevine {_quote(release)} instead of {__version__}; install the same version on all machines"
+    return f"has Grapevine {_quote(release)} instead of {__version__}; install the same version on all hosts"
 
 
 def check_protocol(hello: wire.Hello) -> Refusal | None:
@@ -123,7 +123,7 @@ def check_hello(
         fingerprints = f"{_quote(remote.fingerprint)} instead of {_quote(local.fingerprint)}"
         return Refusal(
             "fingerprint",
-            f"{name} trains another model: it has the fingerprint {fingerprints}; the tensors must have the same shapes on all peers",
+            f"{name} trains a different model: it has the fingerprint {fingerprints}; the tensors must have the same shapes on all peers",
         )
     for key in sorted(local.settings.keys() | remote.settings.keys()):
         values = remote.settings.get(key), local.settings.get(key)

@@ -279,7 +279,7 @@ _FORMATS: Final[dict[str, type[WireFormat]]] = {
 def wire_format(name: WireDtype) -> WireFormat:
     """Return the object that encodes and decodes vectors in this format. Raises ValueError if this machine is not little-endian."""
     if sys.byteorder != "little":
-        raise ValueError("this machine is big-endian, but Grapevine only supports little-endian machines")
+        raise ValueError("this host is big-endian, but Grapevine only supports little-endian hosts")
     return _FORMATS[name.kind](name)
 
 

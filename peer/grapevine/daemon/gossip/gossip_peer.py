@@ -160,7 +160,7 @@ class GossipPeer(Peer):
             elif script.was_interrupted or self._is_stopped():
                 self.request_stop("the training loop was interrupted")
             else:
-                self.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
+                self.request_stop("the training loop failed or was killed", has_failed=True)
             if link.has_ended:  # its round would never end
                 self._interrupt()
 

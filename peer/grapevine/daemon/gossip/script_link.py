@@ -140,7 +140,11 @@ class ScriptLink:
             if self._lockstep.may_go_on(loop, self.progress.rounds, others := other_loops(control), time.monotonic()):
                 break
             if (slowest := min((each.steps for each in others.values()), default=logged)) != logged:
-                log.debug("peer %d waits; the slowest site has made %d steps", control.peer, logged := slowest)
+                log.debug(
+                    "peer %d is waiting for the slowest site, which has completed %d steps",
+                    control.peer,
+                    logged := slowest,
+                )
             self._is_held = True
             await control.state_changed.next()
         self._is_held = False

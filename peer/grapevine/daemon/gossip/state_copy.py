@@ -38,6 +38,6 @@ class StateCopy:
             self._since, self._num_failed = min(self._since, now), self._num_failed + 1
             if now >= self._since + self._timeout:
                 problem = f"peer {peer} did not get the state of peer {source} in {self._num_failed} attempts ({error})"
-                raise Fatal(ExitCode.LOST, f"{problem}; check their link, and start this machine again") from None
+                raise Fatal(ExitCode.LOST, f"{problem}; check their link, and restart this peer") from None
         else:
             self._since, self._num_failed = math.inf, 0

@@ -207,7 +207,7 @@ class StepDriver:
             case Transfer(close):
                 if self._adding is not None and self._adding[0] == close.step:
                     self._adding[1].cancel()  # a machine was lost, so the other ones may not answer in this attempt
-                self._adding = close.step, self._spawn(self._sum(close), "add up gradients")
+                self._adding = close.step, self._spawn(self._sum(close), "all-reduce gradients")
                 return
             case Copy():
                 if self._copying is not None:

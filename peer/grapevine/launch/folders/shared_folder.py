@@ -113,7 +113,7 @@ class SharedFolder:
             while has_succeeded and not is_stopped() and self._alive(range(self._number)):
                 if not has_noticed and time.monotonic() > began + SILENT_SECONDS / 2:
                     has_noticed = True
-                    print_notice("waiting until another machine has written the results to this folder")
+                    print_notice("waiting until another peer has written the results to this folder")
                 time.sleep(BEAT_SECONDS / 5)
             if has_succeeded and not is_stopped():
                 self._take_over_if_ahead(has_succeeded=True)
@@ -153,7 +153,7 @@ class SharedFolder:
         steps, others = self._reached().steps, self._of_this_run([*self._tickets.values()])
         if all(steps > each.steps for each in others if each.is_complete or not has_succeeded):
             self._is_publishing = True
-            print_notice("this machine writes the results from now on, because the one that did has not completed them")
+            print_notice("this peer takes over writing the results, because the previous writer did not finish")
 
     def _training(self) -> dict[int, Ticket]:
         """Return the earlier machines that may still run, without those that only end a complete run."""

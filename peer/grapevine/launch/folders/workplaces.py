@@ -91,7 +91,7 @@ class Workplaces:
             for number in numbers:
                 self.copies[number] = self.copies[number] or PrivateCopy(self._folder / str(number), None)
         if shared is not None and (copy := self.copies[0]) is not None:
-            print_notice("another machine writes the results to this folder; this one takes over if that one fails")
+            print_notice("another peer writes the results to this folder; this peer takes over if it fails")
             arguments = copy, self._has_ended, self._is_stopped
             self._following = threading.Thread(target=shared.follow, args=arguments, name="publish", daemon=True)
             self._following.start()
@@ -116,7 +116,7 @@ class Workplaces:
         except OSError as error:
             print_notice(f"can't write the results: {error}")
             return False
-        print_notice(f"the results are those of process {number}")
+        print_notice(f"the results come from process {number}")
         print_notice(reached.missing_sites)
         return True
 

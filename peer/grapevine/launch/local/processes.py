@@ -210,7 +210,7 @@ def _after_first(
 
     def announce_survivors() -> None:
         if not all(each.done() for each in ended):
-            print_notice("process 0 has failed; the other sites finish the training without it (Ctrl-C stops them)")
+            print_notice("process 0 failed; the other sites finish the training without it (Ctrl-C stops them)")
 
     with suppress(OSError):
         Path(files, INPUT_ENDED).touch()
@@ -234,7 +234,7 @@ def _missing_sites(folder: Path, workers: Sequence[Worker]) -> str:
     if notice := Reached.load(folder).missing_sites:
         return notice
     failed = [f"process {number}" for number, worker in enumerate(workers) if worker.has_failed]
-    return f"{ENDED_WITHOUT} {' and '.join(failed)}, whose script has failed" if failed else ""
+    return f"{ENDED_WITHOUT} {' and '.join(failed)}, whose script failed" if failed else ""
 
 
 def _pass_on(workers: Sequence[Worker], sign: signal.Signals) -> None:

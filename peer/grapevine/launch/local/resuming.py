@@ -27,7 +27,7 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
         seed, changes = found.header.seed, files.changes(found.header, words)
         if changes and not request.resumes_changed:
             raise ConfigError(
-                f"--checkpoint: can't continue from {found.path}, because {changes}. Choose another folder to begin again, or add "
+                f"--checkpoint: can't continue from {found.path}, because {changes}. Choose another folder to start from scratch, or add "
                 f"--resume-changed if the first {found.header.steps} steps would be the same"
             )
         print_notice(f"the script fast-forwards to the checkpoint of step {found.header.steps} in {folder}")
@@ -45,7 +45,7 @@ def _check_engine(request: ClusterRequest, folder: Path) -> None:
     if (saved == "--split loader") != (request.splits_loader and not request.is_gossip):
         raise ConfigError(
             f"--checkpoint: can't continue from {folder}, because its checkpoints belong to a run with {saved}. Use the options of "
-            "that run, or choose another folder to begin again"
+            "that run, or choose another folder to start from scratch"
         )
 
 
@@ -55,12 +55,12 @@ def with_site_seed(request: ClusterRequest, words: Sequence[str], first: int) ->
     if not (request.has_own_data and can_restart) or "seed" in request.options:
         return request
     if lacks_seeds(request.checkpoint):
-        print_notice("the checkpoints have no seed of this site, so an unseeded script splits its data with seed 0")
+        print_notice("the checkpoints contain no seed for this site, so an unseeded script splits its data with seed 0")
         return request
     try:
         path = seed_file(request.checkpoint, words, os.environ.get(CLUSTER), first)
     except OSError as error:
-        raise ConfigError(f"can't keep the seed of this site: {error}") from None
+        raise ConfigError(f"can't save the seed of this site: {error}") from None
     return request._replace(seed_file=str(path.absolute()))
 
 

@@ -50,8 +50,8 @@ async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> int:
             if len(data) == size and is_finite(model := torch.frombuffer(data, dtype=vector.dtype, count=len(vector))):
                 vector.copy_(model)
                 return int.from_bytes(data[-STEPS_BYTES:])
-    problem = f"the run has ended phase {request.phase}, and no peer has sent a model of it that fits this script"
-    raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all machines")
+    problem = f"the run already finished phase {request.phase}, and no peer sent a matching model from that phase"
+    raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all hosts")
 
 
 async def skip_phase(script: ScriptConnection, steps: int) -> Left:

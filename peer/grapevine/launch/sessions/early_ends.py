@@ -19,7 +19,7 @@ from grapevine.transport.forwarding.tunnel import route_to
 
 #: After a normal end, the daemon tries so many seconds to reach the first machine, which only listens from its first step on.
 REPORT_SECONDS: Final = 8.0
-CAUSE: Final = "look at its output; a DataLoader with drop_last has no batch if its data set is too small"
+CAUSE: Final = "check its output; a DataLoader with drop_last has no batch if its data set is too small"
 
 
 class Needed(Fatal):
@@ -54,7 +54,7 @@ class Absences:
 
 def _sentence(absent: Absent) -> str:
     name = "".join(filter(str.isprintable, absent.name[:100]))
-    return f"the script of {name} has {'failed' if absent.may_return else 'ended'} before its first step"
+    return f"the script of {name} {'failed' if absent.may_return else 'ended'} before its first step"
 
 
 async def report(absent: Absent, search: SlotSearch) -> None:

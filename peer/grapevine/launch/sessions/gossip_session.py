@@ -130,7 +130,7 @@ class GossipSession(Session):
         if phase_of(slot.config.run) == loop.phase:
             return await self._train(loop, model, vector, slot)
         if phase_of(slot.config.run) < loop.phase:
-            return Fatal(ExitCode.LOST, f"the run has ended before this script has reached phase {loop.phase}")
+            return Fatal(ExitCode.LOST, f"the run ended before this script reached phase {loop.phase}")
         self._first_listens.set()
         self.search.release(slot)
         loop.steps = await fetch_phase(slot, SendPhase(loop.phase, model.fingerprint), vector)

@@ -127,7 +127,7 @@ class Session:
             elif loop.was_interrupted or self._stopped.is_set():
                 host.request_stop("the training loop was interrupted")
             else:
-                host.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
+                host.request_stop("the training loop failed or was killed", has_failed=True)
 
         loop = LoopLink(
             await listener.loop(number), lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended)))
@@ -153,7 +153,7 @@ class Session:
 
     def _failure(self, error: Exception) -> DaemonFailed:
         if not isinstance(error, Fatal | ConfigError):
-            log.error("a training loop has lost its cluster", exc_info=error)
+            log.error("a training loop lost the connection to its cluster", exc_info=error)
         return DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG))
 
     async def _run(self, number: int, slot: Slot, host: BasePeer) -> None:
@@ -167,7 +167,7 @@ class Session:
         async with self._remembering(number, host):
             await host.run(listening)
         if number not in self.joined:
-            raise Fatal(ExitCode.ABSENT, f"peer {slot.number} has stopped: {host.stop_reason}")
+            raise Fatal(ExitCode.ABSENT, f"peer {slot.number} stopped: {host.stop_reason}")
 
     def _join(self, number: int, slot: Slot, host: BasePeer) -> Joined:
         """Record that a loop has joined the cluster, and return the message for it."""
@@ -189,7 +189,7 @@ class Session:
     def _on_caller(self, slot: Slot, host: BasePeer, address: str, run: str) -> None:
         """Handle the call of a peer that trains. If the first machine is about to begin a run, it joins that of the caller instead."""
         if slot.begins and host.state == "starting" and self.search.add_hint(address):
-            host.request_stop("an earlier run still trains")
+            host.request_stop("an earlier run is still training")
         elif (
             host.state == "training"
             and run != slot.config.run
@@ -198,7 +198,7 @@ class Session:
         ):
             self._other_runs.add(run)
             print_notice(
-                f"the machine at {address} still trains an earlier run, which this one could not reach; stop one of the two runs"
+                f"the peer at {address} is still training in an earlier run, which this peer could not reach; stop one of the two runs"
             )
 
     @asynccontextmanager

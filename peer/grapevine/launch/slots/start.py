@@ -249,7 +249,7 @@ class SlotSearch:
                     found.sentence if found.patience or found.forwarder else f"{found.sentence}. {_advice(first)}"
                 )
             if seconds > WAIT_SECONDS:
-                waited = f"no machine of the cluster has answered within {WAIT_SECONDS:g} s"
+                waited = f"no peer of the cluster answered within {WAIT_SECONDS:g} s"
                 raise Fatal(ExitCode.ABSENT, f"{waited}: {found.sentence}")
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -377,11 +377,11 @@ def _advice(first: str) -> str:
     """Return what the user can do if no machine answers at the first address, as sentences."""
     host, _, port = first.rpartition(":")
     if is_here(host):
-        problem = f"Another program of this machine uses port {port}, so choose another port"
+        problem = f"Another program on this host uses port {port}, so choose another port"
     else:
-        problem = "Start the machine that has this address"
+        problem = "Start Grapevine on the host that has this address"
     return (
-        f"{problem}. If a router, a container or that program passes connections on to this machine, add --listen 0.0.0.0:PORT here, with "
+        f"{problem}. If a router, a container or that program forwards connections to this host, add --listen 0.0.0.0:PORT here, with "
         "the port at which they arrive, and leave out --announce"
     )
 
@@ -472,7 +472,7 @@ def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
         own.keys() & theirs.keys() - {"task"}, key=lambda name: (name != "algorithm", name != "partition", name)
     ):
         if is_alike(name) and own[name] != theirs[name]:
-            what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all machines with the same options"
+            what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all peers with the same options"
             raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
 
 
@@ -509,5 +509,5 @@ def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: 
 
 def no_slot(address: str, answer: InvitationAnswer) -> str:
     """Return the error message for a run that a new machine can't join, because all its slots are taken."""
-    hint = f"a new machine can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
+    hint = f"a new peer can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
     return f"all {answer.status.num_peers} slots of the run at {address} are taken; {hint}"

@@ -52,9 +52,9 @@ def cause_in(errors: str) -> str:
     lines = errors.strip().splitlines()
     causes = [line for line in lines if not NO_CAUSE.match(line)]
     if "UNKNOWN port 65535" not in errors:
-        return (causes or lines or ["the connection has ended"])[-1].rstrip(".")
+        return (causes or lines or ["the connection ended"])[-1].rstrip(".")
     if not causes:
-        return "its jump host or ProxyCommand has closed the connection"
+        return "its jump host or ProxyCommand closed the connection"
     cause, count = re.subn(r"channel \d+: open failed: ", "", causes[-1].rstrip("."))
     return f"its jump host can't connect to it: {cause}" if count else f"{cause} (with a jump host or ProxyCommand)"
 
@@ -104,7 +104,7 @@ class Connection:
             else:
                 if isinstance(answer, kind):
                     return answer
-                self._end(Unusable(f"it has not answered with a {kind.__name__}"))
+                self._end(Unusable(f"it did not answer with a {kind.__name__}"))
         raise self.closed.result()
 
     async def open(self, name: str, search: Search) -> None:
@@ -114,7 +114,7 @@ class Connection:
         while line := (await self._output.readline()).decode(errors="replace"):
             if line.startswith(messages.GREETING):
                 if (version := line.split()[-1]) != __version__:
-                    raise Unusable(f"it has Grapevine {version}, but this machine has {__version__}; add --install")
+                    raise Unusable(f"it has Grapevine {version}, but the local host has {__version__}; add --install")
                 self._tasks += [asyncio.create_task(self._read()), asyncio.create_task(self._ping())]
                 return
             if line.startswith(MISSING):
@@ -122,7 +122,7 @@ class Connection:
         reason = await self._reason()
         if REFUSED.search(reason):
             raise Unusable(
-                f"{reason}; `ssh {name}` must work without a question, so run it once, and use ssh-copy-id or ssh-add"
+                f"{reason}; `ssh {name}` must work without a prompt, so run it once, and use ssh-copy-id or ssh-add"
             )
         raise Lost(reason) if self._process.returncode == 255 else Unusable(f"Grapevine can't start there: {reason}")
 

@@ -49,7 +49,7 @@ class Copy:
             statuses = {path: path.stat() for path in (*found, *self._named)}
         except OSError as error:
             raise ConfigError(
-                f"can't copy {error.filename} to the hosts: {error.strerror}; name it in .gitignore to leave it out"
+                f"can't copy {error.filename} to the hosts: {error.strerror}; add it to .gitignore to leave it out"
             ) from None
         self._named = [path for path in self._named if path not in found]
         self.stamps = {path: [status.st_size, status.st_mtime_ns] for path, status in statuses.items()}
@@ -73,8 +73,8 @@ def _check_size(folder: Path, sizes: Counter[str]) -> None:
     if sizes.total() > MAX_MEGABYTES * 1e6:
         largest = os.path.relpath(folder / sizes.most_common(1)[0][0])
         raise ConfigError(
-            f"{folder} has more than {MAX_MEGABYTES} MB to copy to the hosts, above all in {largest}; add --copy {largest} if the script "
-            "needs it, or else name it in .gitignore"
+            f"{folder} has more than {MAX_MEGABYTES} MB to copy to the hosts, mostly in {largest}; add --copy {largest} if the script "
+            "needs it, or else add it to .gitignore"
         )
 
 
@@ -118,5 +118,5 @@ def _ignored(folder: Path, rules: Sequence[Path] = ()) -> set[Path]:
         ).stdout
         return {folder / os.fsdecode(name) for name in listed.split(b"\0") if name}
     if (folder / ".gitignore").exists():  # it may name secrets
-        raise ConfigError(f"{folder} has a .gitignore, but this machine has no program git to read it; install git")
+        raise ConfigError(f"{folder} has a .gitignore, but git, which is needed to read it, was not found; install git")
     return set()

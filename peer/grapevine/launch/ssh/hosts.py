@@ -73,8 +73,8 @@ def _host(entry: str) -> Host:
     name, number = (found["user"] or "") + found["name"].strip("[]"), int(found["number"] or 0)
     if number and (slots or number == SSH_PORT or number >= LOWEST_PORT):
         raise ValueError(
-            f"in {entry!r}, {number} looks like a port, but a number after a colon counts processes; write ssh://{word} for the port of "
-            f"ssh, --port for that of Grapevine, or '{name} slots=N' for N processes"
+            f"in {entry!r}, {number} looks like a port, but a number after a colon counts processes; write ssh://{word} for the ssh "
+            f"port, --port for Grapevine's port, or '{name} slots=N' for N processes"
         )
     return Host(name, int(slots or number) or None)
 

@@ -69,10 +69,12 @@ class Job:
     def cure_for_module(self) -> str:
         """What the user can do if a host lacks a module."""
         if self.install is None:
-            return "add --install, which gives it the packages of this machine"
+            return "add --install, which installs the packages of the local environment there"
         if self.install.message.requirements:
-            return "add its package to the file of --requirements"
-        return "a line above names its package if the host can't install it; otherwise install it on this machine"
+            return "add its package to the --requirements file"
+        return (
+            "if an earlier message says that the host can't install its package, fix that; otherwise install it locally"
+        )
 
     @cached_property
     def folders(self) -> list[Path]:

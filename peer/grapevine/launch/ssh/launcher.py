@@ -32,7 +32,7 @@ LEVEL_SECONDS: Final = 3600.0
 async def launch_on_hosts(job: Job) -> int:
     """Return the exit code. Raise ConfigError."""
     if shutil.which("ssh") is None:
-        raise ConfigError("--hosts: this machine has no program ssh; install the client of OpenSSH")
+        raise ConfigError("--hosts: ssh was not found; install the OpenSSH client")
     with closing(Terminal([host.name for host in job.hosts], job.log_dir)) as terminal:
         launcher, at_once = Launcher(job, terminal), asyncio.Event()
         with Signals(launcher.stop, at_once.set), handling(FOR_SCRIPT, launcher.pass_on), suppress(Interrupted):
@@ -154,7 +154,7 @@ class Launcher:
                     with suppress(Lost, Unusable, OSError):
                         await self._bring(other, lacking=best.unsaved)
                         self._terminal.notify(
-                            f"files that {best.name} has not written were taken from {other.name}, if it has them"
+                            f"files that {best.name} did not write were copied from {other.name}, where available"
                         )
             return True
         return False

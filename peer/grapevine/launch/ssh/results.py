@@ -96,7 +96,7 @@ class Results:
             try:
                 self._remove_links(path := self._path(part.name), is_folder=stat.S_ISDIR(part.mode))
                 if stat.S_ISLNK(part.mode) and not self._stays_inside(path, target := os.fsdecode(data)):
-                    self._notify(f"the link {self._relative(path)} is left out, because it leads to {target}")
+                    self._notify(f"the link {self._relative(path)} is skipped, because it points to {target}")
                     arrived.append(part.name)
                     return
                 receiver.add(part, data, path)
@@ -147,7 +147,7 @@ class Results:
             return path
         if not self._has_outside:
             self._has_outside = True
-            self._notify(f"the script has written {path} outside its folder; such files arrive in {OUTSIDE}")
+            self._notify(f"the script wrote {path} outside its folder; such files are copied to {OUTSIDE}")
         steps = Path(self._relative(path)).parts
         return self._folders[0].joinpath(OUTSIDE, *(step for step in steps if step != ".."))
 

@@ -130,7 +130,7 @@ class Supervisor:
         problems = {host: named[host.name] for host in found if host.name in named and not found[host][0].closed.done()}
         if problems and (self._needs_all or len(found) - len(problems) < 2):
             host, problem = next(iter(problems.items()))
-            raise ConfigError(f"--hosts: {host.name} can't take part: {problem}")
+            raise ConfigError(f"--hosts: {host.name} can't join the run: {problem}")
         for host in sorted(found, key=lambda host: host.name != self._network.hub):
             if host not in problems:
                 self._sizes[host] = host.slots or found[host][1].num_gpus or 1
@@ -182,7 +182,7 @@ class Supervisor:
                     self._terminal.notify(f"can't reach {host.name}: {lost}; trying again as long as the run lasts")
                 self._states[host] = "lost"
             except Unusable as unusable:
-                self._terminal.notify(f"{host.name} takes no part: {unusable}")
+                self._terminal.notify(f"{host.name} is excluded from the run: {unusable}")
                 self.code = ExitCode.CONFIG
                 if host in self._sizes:
                     self._end_without(host, self.code)
@@ -255,7 +255,7 @@ class Supervisor:
         if self._needs_all and not (self.is_ending or any(each.peer for each in self.attempts)):
             self.is_ending, self.code = True, code
             self._terminal.notify(
-                f"the script on {host.name} has made no step, and the run can't begin without its data"
+                f"the script on {host.name} ran no training step, and the run can't begin without its data"
             )
 
     def _may_start(self, host: Host) -> bool:
@@ -327,7 +327,7 @@ class Supervisor:
         for each in () if self.is_ending else self.finished:
             if each.steps < most and (each.lacks_mean or not self._job.options.is_gossip):
                 each.is_early = True
-                self._terminal.notify(f"the script on {each.name} has ended with fewer steps than on other hosts")
+                self._terminal.notify(f"the script on {each.name} ended with fewer steps than on other hosts")
                 self._follow()
 
     def _follow(self) -> None:
@@ -361,7 +361,7 @@ class Supervisor:
         has_survivor = bool(self.finished) or any(each in earlier for each in hopeful)
         if code == ExitCode.INCOMPLETE and self.finished and self._job.options.given.get("partition") != "own":
             attempt.is_dropped = True
-            self._terminal.notify(f"{attempt.name} was behind at the end; the results are those of another host")
+            self._terminal.notify(f"{attempt.name} was behind at the end; the results come from another host")
             self._follow()
             return False
         errors, shown, self.code = self._errors[attempt.name], self._terminal.shown, code
@@ -374,7 +374,7 @@ class Supervisor:
         is_final = attempt.is_stopped or code in FINAL_CODES
         again = not (self.is_ending or self.finished or is_final) and len(errors) <= MAX_RESTARTS
         attempt.is_dropped = has_survivor
-        sentence = f"the script on {attempt.name} ended with exit code {code}{'; it starts again' * again}"
+        sentence = f"the script on {attempt.name} ended with exit code {code}{'; restarting it' * again}"
         if is_error and last.startswith("FileNotFoundError") and not attempt.ready.is_shared:
             sentence += "; a host gets files that git ignores only with --copy PATH"
         self._terminal.notify("\n".join([sentence, *([] if is_known else lines)]))

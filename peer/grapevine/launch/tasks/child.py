@@ -128,7 +128,7 @@ def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:
         code = run_loop(_run(slot, end))
     except Exception:
         log.exception(
-            "peer %d: a bug ended this peer", slot.number, extra=event("failed", code=int(code), exit=code.name)
+            "peer %d: stopped by an internal error", slot.number, extra=event("failed", code=int(code), exit=code.name)
         )
     finally:
         end.close()

@@ -87,7 +87,7 @@ class SingleMachine:
         """Train until `batches` batches were computed since the start, or `enough` returns True. Raise Fatal if the code of the task
         fails."""
         while self._batches + 1 <= batches and not enough():
-            with code_of_task("one machine trained alone"):
+            with code_of_task("the single-machine baseline was trained"):
                 self._gradient_worker.load(self._x)
                 batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
             if batch.finite:

@@ -140,7 +140,7 @@ class LocalRun:
     # signals
 
     def request_stop(self, sign: str) -> None:
-        self.view.show_status(f"stopping after {sign}; press ctrl-C again to end at once")
+        self.view.show_status(f"stopping after {sign}; press ctrl-C again to exit immediately")
         self.stop.set()
 
     def end_at_once(self) -> None:
@@ -150,7 +150,7 @@ class LocalRun:
             self.view.__exit__(None, None, None)  # shows the cursor of the terminal again
             self._save()
             if self.results.model_path is not None:
-                self.view.note(f"ended at once; the newest model is in {self.results.model_path}")
+                self.view.note(f"exited immediately; the newest model is in {self.results.model_path}")
             self.results.close(seconds=1.0)
         exit_at_once(ExitCode.INTERRUPTED)
 
@@ -178,7 +178,7 @@ class LocalRun:
                 return await self._run_started(task, num_elements, evaluator, started_at)
             finally:
                 evaluator.cancel()
-                await launcher.stop("the cluster stops")
+                await launcher.stop("the cluster is stopping")
 
     async def _run_started(
         self, task: Task, num_elements: int, evaluator: asyncio.Future[Evaluator], started_at: float
@@ -239,7 +239,7 @@ class LocalRun:
 
         await self._show_wait(launcher.send_addresses(), loaded)
         self._show_page()
-        ready_at = await self._show_wait(launcher.wait_until_ready(), lambda: "the peers connect to each other")
+        ready_at = await self._show_wait(launcher.wait_until_ready(), lambda: "the peers are connecting to each other")
         if resumed := launcher.children[0].resumed:
             self.view.note(f"the run continues in {resumed}")
             self._alone = None  # one machine alone can't continue an earlier run, so there is no comparison
@@ -374,7 +374,7 @@ class LocalRun:
 
         if ready is not None:
             if self._alone is not None and run.error is None and run.curve and not self.stop.is_set():
-                self.view.show_status("training one machine alone, for the comparison ...")
+                self.view.show_status("training the single-machine baseline ...")
                 loss = max(min(seen.loss for seen in run.curve), self.config.target_loss or 0.0)
                 with suppress(Interrupted):
                     await self._compare(partial(self._alone.catch_up, ready, loss))

@@ -309,7 +309,7 @@ class RingAlgorithm(Algorithm):
         ring = build("ring", options.topology.num_peers)
         if options.topology.edges != ring.edges:
             advice = f"use --topology ring, not {options.topology.name}"
-            raise TopologyError(f"{cls.name} sums along a ring of all peers: {advice}")
+            raise TopologyError(f"{cls.name} uses a ring all-reduce over all peers: {advice}")
         return RingSchedule(options.topology)
 
     def sum(self, vector: Tensor, done: Accumulated) -> Effects[tuple[Tensor | None, float]]:

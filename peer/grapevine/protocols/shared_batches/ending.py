@@ -23,7 +23,7 @@ from grapevine.protocols.shared_batches.messages import (
 )
 from grapevine.protocols.shared_batches.replica import Replica
 
-NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
+NO_FINAL_MODEL: Final = "the other peers finished training, and this peer could not copy the model"
 
 
 class Ending:

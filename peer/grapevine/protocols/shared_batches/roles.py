@@ -45,7 +45,7 @@ from grapevine.protocols.shared_batches.rules import Rules
 #: How long a machine that begins to train waits for a leader with a lower number.
 FIRST_LEADER_SECONDS: Final = 10.0
 OTHER_RATIO: Final = (
-    "the leader has another value of --compress or --compress-ratio; use the same options on all machines"
+    "the leader has a different value of --compress or --compress-ratio; use the same options on all peers"
 )
 
 

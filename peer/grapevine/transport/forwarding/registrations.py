@@ -129,7 +129,7 @@ class Registrations:
                     await self._stay_registered(channel, candidate)
             # The loss of a peer is reported elsewhere, and so is that of an ssh tunnel.
             if candidate.update is not None and not (candidate.update.HasField("forwarder") or is_local(address)):
-                print_notice(f"the connection to the forwarder at {address} has ended; reconnecting")
+                print_notice(f"the connection to the forwarder at {address} was closed; reconnecting")
         finally:
             candidate.task = candidate.update = None
             candidate.num_failures += 1

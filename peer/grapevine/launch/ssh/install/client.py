@@ -62,7 +62,7 @@ class Installations:
                 self._terminal.notify(f"{name}: the environment is ready after {time.monotonic() - began:.0f} s")
             return answer.python
         except TimeoutError:
-            raise Unusable(f"its installation has not ended within {INSTALL_HOURS} hours") from None
+            raise Unusable(f"its installation did not finish within {INSTALL_HOURS} hours") from None
         finally:
             self._states.pop(name, None)
 

@@ -57,4 +57,4 @@ class Link:
 
 
 def disk_failure(error: OSError) -> Failed:
-    return Failed(f"it can't make its environment: {error}; --env XDG_CACHE_HOME=FOLDER selects another place")
+    return Failed(f"it can't create its environment: {error}; --env XDG_CACHE_HOME=FOLDER selects another place")

@@ -53,7 +53,7 @@ class Pip:
         if not (wheel := next(Path(os.__file__).parent.glob("ensurepip/_bundled/pip-*.whl"), None)):
             self._link.fetch([PIP], self._work)
             if not (wheel := self._work / PIP).stat().st_size:
-                raise Failure("it has no pip, and this machine has none to send; run `uv pip install pip` here")
+                raise Failure("it has no pip, and the local host has none to send; run `uv pip install pip` here")
         shutil.unpack_archive(wheel, self._work / "program", "zip")
         return self._work / "program/pip/__pip-runner__.py"
 
@@ -140,8 +140,8 @@ def _errors(output: str) -> str:
         r"connection broken by.*|The repository located at.*?ignored", re.sub(r"<.*?>[:,] ", "", output)
     )[-1:]
     if "subprocess-exited-with-error" in output and "Failed to build" not in output:
-        causes.append(f"the build of {_last_package(output)} has failed")
-    return "\n".join(f"  {line.strip()[:200]}" for line in [*causes, *lines[-ERROR_LINES:]] or ["pip has failed"])
+        causes.append(f"the build of {_last_package(output)} failed")
+    return "\n".join(f"  {line.strip()[:200]}" for line in [*causes, *lines[-ERROR_LINES:]] or ["pip failed"])
 
 
 def site_of(layer: Path) -> Path:

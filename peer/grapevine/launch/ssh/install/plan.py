@@ -34,7 +34,7 @@ def make_plan(file: Path | None, variables: Mapping[str, str]) -> Plan:
     # Of two packages with one name, Python imports the first.
     installed = {name_of(each.name): each for each in reversed([*distributions()]) if "Name" in each.metadata}
     if GRAPEVINE not in installed:
-        raise ConfigError("--install: Grapevine is no package of this environment; run `pip install .` in its clone")
+        raise ConfigError("--install: Grapevine is not installed in this environment; run `pip install .` in its clone")
     wanted, variables, pins = Requirements(installed), dict(variables), dict[str, str]()
     if links := variables.get("PIP_FIND_LINKS"):
         for each in links.split():

@@ -49,7 +49,7 @@ def pack(package: Distribution) -> tuple[str, bytes]:
         in_copy = f"[os.environ[{ROOT!r}] + each for each in {copied!a}] if {ROOT!r} in os.environ else []"
         path_file = f"import os, sys; sys.path += {in_copy}\n../../../sources/{stem}\n"
     if sum(path.stat().st_size for path in files.values()) > MAX_MEGABYTES * 1e6:
-        raise ValueError(f"it is from no index, and has more than {MAX_MEGABYTES} MB")
+        raise ValueError(f"it is not from a package index, and is larger than {MAX_MEGABYTES} MB")
     tag = PURE
     if any(name.endswith(".so") for name in files):
         python = f"cp3{sys.version_info.minor}"

@@ -38,7 +38,7 @@ class Network:
         self._needs_tunnels = self.hub is None and bool(members)
         if self._needs_tunnels:
             self._notify(
-                f"no host is reachable for all others at port {self._job.port}, so they connect through ssh and this machine; "
+                f"no host is reachable from all others at port {self._job.port}, so they connect through ssh tunnels via the local host; "
                 "opening that port on one host is usually faster"
             )
         why = dict(zip(found, reasons, strict=True))

@@ -46,7 +46,7 @@ class Tunnels:
         try:
             await self._start_forwarder()
         except (ConfigError, OSError) as error:
-            return f"this machine can't forward ({error})"
+            return f"the local host can't forward connections ({error})"
         outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._tasks.add(task := asyncio.create_task(self._keep(name, agent, outcome)))
         task.add_done_callback(self._tasks.discard)
@@ -120,7 +120,7 @@ async def _tunnel(name: str, port: int, target: int) -> AsyncIterator[asyncio.St
             if b"forwarding failed for listen port %d" % port in text:
                 raise Unusable(FORBIDDEN)
             if not text.endswith(IS_OPEN.encode()):
-                raise Lost(f"the ssh connection for its tunnel has failed ({cause_in(text.decode(errors='replace'))})")
+                raise Lost(f"the ssh connection for its tunnel failed ({cause_in(text.decode(errors='replace'))})")
             yield output
     finally:
         await _cancel(name, forwarding)

@@ -22,7 +22,7 @@ from grapevine.protocols.shared_batches.rules import MAX_MISSED, Rules
 MAX_UNMATCHED: Final = 100
 #: An optimizer that has made none of this many steps is probably no longer in use.
 MAX_ALTERNATING: Final = 8
-OTHER_MODEL: Final = "the other machines train a different model; run the same script on all machines"
+OTHER_MODEL: Final = "the other peers train a different model; run the same script on all hosts"
 
 
 class Machine:
