@@ -1,4 +1,4 @@
-"""The checkpoints of a script that splits its loader. They have no log, because the script skips the steps before them."""
+"""Checkpoints for `--split loader`. They need no replicated log, because a resumed script skips the earlier steps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ from grapevine.system.exit_codes import ConfigError
 
 
 class LoopCheckpoints:
-    """The checkpoints of one peer. seed: of the run."""
+    """Reads and writes the checkpoints of one peer.
+
+    Args:
+        seed: The run's seed.
+    """
 
     def __init__(self, request: ClusterRequest, seed: int) -> None:
         self.saver, self._seed = ScriptSaver(request), seed
@@ -31,7 +35,11 @@ class LoopCheckpoints:
         return Origin(found.header.position[0], zlib.crc32(found.state)), path
 
     def save(self, state: CheckpointState, step: int) -> None:
-        """Write a state of the loop on a thread. step: the number of the protocol's next step."""
+        """Write a state of the loop on a thread.
+
+        Args:
+            step: The number of the protocol's next step.
+        """
         saver, data = self.saver, take_bytes(state.path) if state.path else None
         header = files.Header(
             (step, 0), (0, 0), state.steps, self._seed, saver.words, dict(state.sources), split="loader"

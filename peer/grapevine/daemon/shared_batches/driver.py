@@ -1,7 +1,6 @@
-"""Makes the steps of one peer together with the other machines (protocols/shared_batches). It connects the protocol with the
-links of the peer and with its training loop.
+"""Runs the loader-sharding protocol (protocols/shared_batches) on one peer, connecting it to the network and the training loop.
 
-Small gradients travel inside the messages of the protocol, and large ones as allreduce/vector_sum.py describes.
+Small gradients are sent inside protocol messages. Large ones use the all-reduce in allreduce/vector_sum.py.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ log = logging.getLogger("grapevine.peer")
 
 #: States use the last phase of a step, after all exchanges of gradients.
 STATE_PHASE: Final = 1 << 30
-#: The final state travels after the exchanges of all steps.
+#: The final state is sent after the exchanges of all steps.
 FINAL_STATE: Final = Origin(1 << 52)
 SEND_STATE: Final = "send the state"
-#: After the end of the training, a peer waits so many seconds for others that need its final state. It checks this after each pause.
+#: After the end of the training, a peer waits this many seconds for others that need its final state. It checks this after each pause.
 FINAL_SECONDS: Final = 60.0
 FINAL_PAUSE_SECONDS: Final = 0.02
 
@@ -43,18 +42,25 @@ class Loop(Protocol):
     """The training loop of this peer: that of a script (`LoopLink`), or that of a task (`TaskSteps`)."""
 
     def handle(self, event: StepEvent) -> None:
-        """Handle an event for which the loop waits. If other machines need the state of the loop, call `StepDriver.saved`."""
+        """Handle an event for which the loop waits. If other peers need the state of the loop, call `StepDriver.saved`."""
 
     async def allocate(self, num_bytes: int) -> Tensor:
-        """Return memory for the state of another machine. The loop loads it at the next event `Load`."""
+        """Return memory for the state of another peer. The loop loads it at the next event `Load`."""
 
 
 class StepDriver:
-    """The steps of one peer with the other machines. All methods run on the event loop.
+    """Does the I/O for one peer's synchronous training steps. All methods run on the event loop.
 
-    loop: the training loop. neighbors: other peers of the same run in this process, which need no network. on_change: called after each
-    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the leader.
-    project: as in `FactorSum`."""
+    Args:
+        loop: The training loop.
+        neighbors: Other peers of the same run in this process, which need no network.
+        on_change: Called after each step.
+        project: Asks a script for the second PowerSGD factor (`LoopLink.project`); None for a task.
+
+    Attributes:
+        pace: The measured speed of the steps.
+        small_bytes: Gradients up to this size are sent to the leader.
+    """
 
     def __init__(
         self,
@@ -68,8 +74,8 @@ class StepDriver:
         self.steps = steps
         self.pace = Pace(cure=cure_for(steps.ratio))
         self.small_bytes = SMALL_BYTES
-        self.has_rounded = False  # whether a vector has travelled with 8 bits
-        self._asked: tuple[float, Gradient, int] | None = None  # when, with what, and after how many steps alone
+        self.has_rounded = False  # whether any vector was quantized to int8
+        self._asked: tuple[float, Gradient, int] | None = None  # (time, gradient, steps run alone before it)
         self._transport = transport
         self._loop = loop
         self._neighbors = neighbors
@@ -80,13 +86,13 @@ class StepDriver:
         self._vector: Tensor | None = None  # the gradient of the loop while it waits
         self._vectors = VectorSum(steps.slot, transport)
         self._factors = FactorSum(steps.slot, transport, steps.ratio, project)
-        self._summing = asyncio.Lock()  # all sums use the same memory
+        self._summing = asyncio.Lock()  # all all-reduces use the same memory
         self._donates_to: tuple[int, ...] = ()
         self._state_of = Origin()  # which state the loop saves next
         self._offers: dict[int, Offer] = {}
         self._offered = asyncio.Event()
         self._copying: asyncio.Task[None] | None = None
-        self._adding: tuple[int, asyncio.Task[None]] | None = None  # the step of the last sum
+        self._adding: tuple[int, asyncio.Task[None]] | None = None  # the step of the last all-reduce
         self._mean: tuple[Close, asyncio.Future[Tensor]] | None = None
         self._is_closed = False
         neighbors[steps.slot] = self
@@ -96,7 +102,7 @@ class StepDriver:
         return self._events.time()
 
     def close(self) -> None:
-        """Make no more steps."""
+        """Run no more steps."""
         self._is_closed = True
         self._neighbors.pop(self.steps.slot, None)
         if self._timer is not None:
@@ -105,7 +111,7 @@ class StepDriver:
             task.cancel()
 
     def limit(self) -> tuple[str, str]:
-        """Return why the machines are not much faster together than one of them, as `Pace.limit` does."""
+        """Return the bottleneck that limits the speedup, if the speedup is poor."""
         self.pace.num_gone = max(self.pace.num_machines - 1 - len(self.steps.links), 0)
         return self.pace.limit()
 
@@ -114,14 +120,18 @@ class StepDriver:
     def begin(
         self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0, num_elements: int = 0
     ) -> None:
-        """The loop has a model and wants to begin. For the parameters, see `Steps.begin`."""
+        """Join the training once the loop has a model. The arguments are passed to `Steps.begin`."""
         self.steps.begin(self.now, after, origin, whole_seconds, num_elements)
         if whole_seconds:
             self.pace.whole_seconds.append(whole_seconds)
         self._handle()
 
     def add(self, gradient: Gradient, vector: Tensor) -> None:
-        """The loop has computed a gradient, and waits for the sum. vector: must not change before the event `Result`."""
+        """Submit the loop's gradient for the all-reduce.
+
+        Args:
+            vector: Must not change before the event `Result`.
+        """
         self._vector = vector
         self._asked = self.now, gradient, gradient.step - self.steps.next_step
         is_small = vector.nbytes <= self.small_bytes and not (gradient.about.shapes and self._factors.project)
@@ -129,26 +139,26 @@ class StepDriver:
         self._handle()
 
     def expect(self, num_machines: int) -> None:
-        """Begin the first step with so many machines."""
+        """Delay the first step until this many peers have joined."""
         self.steps.start_with(num_machines)
         self._tick()
 
     def saved(self, state: Tensor) -> None:
-        """Send the state of the loop, as bytes, to the machines that need it."""
+        """Send the state of the loop, as bytes, to the peers that need it."""
         machines, self._donates_to = self._donates_to, ()
         self._spawn(self._send_state(state, machines, self._state_of), SEND_STATE)
 
     def end(self) -> None:
-        """The loop has ended normally."""
+        """Called when the loop ends normally."""
         self.steps.end(self.now)
         self._handle()
 
     async def wait_until_needless(self) -> None:
-        """After the end: wait until no other machine needs the final state of this one. A copy that has begun has its own deadline."""
+        """After the end: wait until no other peer needs the final state of this one. A copy that has begun has its own deadline."""
         until = self.now + FINAL_SECONDS
         while self.steps.is_needed and (self.now < until or self._sending):  # noqa: ASYNC110
             await asyncio.sleep(FINAL_PAUSE_SECONDS)
-        if self._sending and not self.steps.has_ended:  # a machine that has just joined continues with this state
+        if self._sending and not self.steps.has_ended:  # a peer that has just joined continues with this state
             await asyncio.wait(self._sending)
 
     @property
@@ -187,7 +197,7 @@ class StepDriver:
     # actions
 
     def _handle(self) -> None:
-        """Send the messages of the protocol, and do what it demands."""
+        """Send the protocol's pending messages and handle its events."""
         if self._is_closed:
             return
         self.steps.drain(self._send, self._carry_out)
@@ -206,7 +216,7 @@ class StepDriver:
         match event:
             case Transfer(close):
                 if self._adding is not None and self._adding[0] == close.step:
-                    self._adding[1].cancel()  # a machine was lost, so the other ones may not answer in this attempt
+                    self._adding[1].cancel()  # a peer was lost, so the other ones may not answer in this attempt
                 self._adding = close.step, self._spawn(self._sum(close), "all-reduce gradients")
                 return
             case Copy():
@@ -252,7 +262,7 @@ class StepDriver:
         self._tasks.discard(task)
         if (
             not task.cancelled() and (error := task.exception()) is not None
-        ):  # without its result, the loop would wait for ever
+        ):  # without its result, the loop would wait forever
             log.error("peer %d can't %s", self.steps.slot, task.get_name(), exc_info=error)
             self._loop.handle(Failed(f"the Grapevine daemon of this loop can't {task.get_name()}: {error}", False))
 
@@ -270,7 +280,7 @@ class StepDriver:
         self._offered.set()
 
     async def _copy(self, copy: Copy) -> None:
-        """Receive the state of another machine for the loop."""
+        """Receive the state of another peer for the loop."""
         try:
             async with asyncio.timeout(time_limit(0)):
                 offer = await self._wait_for_offer(copy)
@@ -287,7 +297,7 @@ class StepDriver:
         self._handle()
 
     async def _wait_for_offer(self, copy: Copy) -> Offer:
-        """Wait until the other machine announces the wanted state."""
+        """Wait until the other peer announces the wanted state."""
         while True:
             offer = self._offers.pop(copy.donor, None)
             if offer is not None and (copy.origin is None or offer.step == copy.origin.step):
@@ -298,14 +308,14 @@ class StepDriver:
     # large vectors
 
     async def _sum(self, close: Close) -> None:
-        """Add up the gradients of a large model with the other machines, and report the result to the leader."""
+        """All-reduce a large gradient with the other peers, and report the outcome to the leader."""
         async with self._summing:
             machines = {*close.weights, *close.receivers}
             if close.shapes and self.steps.ratio and len(machines) > 1:
                 total, lost = await self._factors.add_up(close, self._vector)
             elif self._neighbors.keys() >= machines:
                 lost = None
-                # A machine that leaves must not cancel the sum of the others.
+                # A peer that leaves must not cancel the all-reduce for the others.
                 shared = self._neighbors[close.owners[0]].mean_of_neighbors(close)
                 total = await asyncio.shield(shared)
             else:
@@ -315,7 +325,7 @@ class StepDriver:
             self._handle()
 
     def mean_of_neighbors(self, close: Close) -> asyncio.Future[Tensor]:
-        """Return the mean of the gradients of a step whose machines are all in this process. It is computed once for all of them."""
+        """Return the mean of the gradients of a step whose peers are all in this process. It is computed once for all of them."""
         if self._mean is None or self._mean[0] != close:
             weights = {owner: close.weights[owner] for owner in close.owners}
             vectors = {owner: vector for owner in weights if (vector := self._neighbors[owner]._vector) is not None}

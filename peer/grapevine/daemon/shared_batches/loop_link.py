@@ -40,7 +40,7 @@ from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.
 INLINE_ELEMENTS: Final = 1 << 18
-#: If no other machine takes part, the loop makes steps for so many seconds without this process.
+#: If no other peer participates, the loop runs steps for this many seconds without this process.
 ALONE_SECONDS: Final = 0.25
 #: A loop that has skipped steps lacks those that the others made meanwhile. They wait while it skips these too, but only if its last
 #: skip took at most this many seconds, plus this many times the transfer of the state.
@@ -50,7 +50,11 @@ SHORT_SKIP_TRANSFERS: Final = 3
 
 @dataclass(slots=True)
 class Work:
-    """What a loop has computed, and in how many seconds. loss_sum: the sum of the losses of its samples."""
+    """The amount of work that a loop did, and its compute time.
+
+    Attributes:
+        loss_sum: The sum of the per-sample losses.
+    """
 
     steps: int = 0
     samples: float = 0.0
@@ -61,10 +65,17 @@ class Work:
 class LoopLink:
     """The training loop of a peer, in another process. All methods run on the event loop.
 
-    stepping, checkpoints: set them before `run`. on_finished: called when the loop has ended, with whether it has ended normally.
-    is_complete: this or another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
-    is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
-    on_advanced: gets the reports of the loop about its progress. total, new: its work since the start, and since `take_new`."""
+    Args:
+        on_finished: Called when the loop has ended, with whether it has ended normally.
+
+    Attributes:
+        stepping, checkpoints: Set them before `run`.
+        is_complete: This or another peer has completed the training.
+        was_interrupted: The loop has sent `Interrupt`.
+        is_stopped: Returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
+        on_advanced: Gets the reports of the loop about its progress.
+        total, new: Its work since the start, and since `take_new`.
+    """
 
     stepping: StepDriver
     checkpoints: LoopCheckpoints | None = None
@@ -78,11 +89,11 @@ class LoopLink:
         self._on_finished = on_finished
         self._events = asyncio.get_running_loop()
         self._vectors: dict[int, Tensor] = {}
-        self._state: Path | None = None  # the file with the state of another machine
+        self._state: Path | None = None  # the file with the state of another peer
         self._checkpoint: Path | None = None  # the file with the state of a checkpoint, until the loop begins
         self._transfer_began_at = self._short_skip_until = 0.0
-        self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
-        self._scratch: Tensor | None = None  # as in `Step`, while the loop waits
+        self._waiting: Tensor | None = None  # the vector that is being all-reduced
+        self._scratch: Tensor | None = None  # scratch memory of `--compress`, while the loop waits
         self._projected: tuple[int, asyncio.Event] = 0, asyncio.Event()  # of the last `Project`
         self._export: asyncio.Future[Tensor | None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -176,7 +187,11 @@ class LoopLink:
         self._checkpoint = None
 
     def count(self, steps: int, samples: float = 0.0, seconds: float = 0.0, loss: float | None = None) -> None:
-        """Record what the loop has computed. loss: the mean loss of these samples."""
+        """Record what the loop has computed.
+
+        Args:
+            loss: The mean loss of these samples.
+        """
         for work in (self.total, self.new):
             work.steps += steps
             work.samples += samples
@@ -197,7 +212,7 @@ class LoopLink:
         self.stepping.add(gradient, vector)
 
     async def project(self, mean: Tensor) -> Tensor | None:
-        """Return the second vector of `--compress` for the mean of the first ones. None: the loop has gone on, or does not answer."""
+        """Return the second PowerSGD factor, given the mean of the first. Return None if the loop moved on or does not answer."""
         if (scratch := self._scratch) is None:
             return None
         scratch[: len(mean)] = mean
@@ -266,7 +281,7 @@ class LoopLink:
                 self.send(DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
 
     def _answer(self, vector: Tensor | None, message: Summed) -> None:
-        """Write the sum into the vector for which the loop waits, and send the message."""
+        """Write the all-reduce result into the vector for which the loop waits, and send the message."""
         waiting = self._waiting
         if vector is None or waiting is None:
             self.send(message)

@@ -1,11 +1,11 @@
 """Synchronous data parallelism with uneven shards and an elected leader, for tasks and for `--split loader`.
 
-Each machine computes a shard of every batch, in proportion to its speed (balancing/shards.py). The leader closes each step (leader.py).
-It averages small gradients itself. Large ones use an all-reduce between all machines. Every machine runs `Steps` (steps.py),
-which reports to the leader, and takes part in an election if the leader is lost (election.py).
+Each peer computes a shard of every batch, in proportion to its speed (balancing/shards.py). The leader closes each step (leader.py). It
+averages small gradients itself. Large ones use an all-reduce between all peers. Every peer runs `Steps` (steps.py), which reports to the
+leader, and participates in an election if the leader is lost (election.py).
 
-The rule for stragglers depends on the training (`Stragglers` in rules.py). For a task with common data, the other machines compute the
-straggler's rows (leading/backups.py). For a script, a step waits for every machine that sends heartbeats.
+The rule for stragglers depends on the training (`Stragglers` in rules.py). For a task with common data, the other peers compute the
+straggler's samples (leading/backups.py). For a script, a step waits for every peer that sends heartbeats.
 
 The protocol uses no clock, socket or thread: it gets messages and the time as arguments, and returns messages.
 """

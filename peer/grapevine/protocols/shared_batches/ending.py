@@ -1,7 +1,7 @@
 """The end of the training on one machine: it gets the final model, or stays until the others have it.
 
-A task that reaches its limit ends the training of all machines. A script that ends only leaves, unless it is the last one
-that makes steps. Then the resting machines copy its model.
+A task that reaches its limit ends the training of all peers. A script that ends only leaves, unless it is the last one that runs steps.
+Then the idle peers copy its model.
 """
 
 from __future__ import annotations
@@ -27,7 +27,12 @@ NO_FINAL_MODEL: Final = "the other peers finished training, and this peer could 
 
 
 class Ending:
-    """end: the announcement that the training is complete. complete: machines that need this one no more, or that leave."""
+    """Hands over the final model at the end of training.
+
+    Attributes:
+        end: The announcement that training is complete.
+        complete: Peers that no longer need this one, or that are leaving.
+    """
 
     def __init__(self, host: Host, replica: Replica, *, is_secondary: bool) -> None:
         self.end: End | None = None
@@ -35,8 +40,8 @@ class Ending:
         self._host = host
         self._replica = replica
         self._is_secondary = is_secondary
-        self._donor: int | None = None  # a machine with the final model
-        self._served: set[int] = set()  # machines that have asked for the final model over their present link
+        self._donor: int | None = None  # a peer with the final model
+        self._served: set[int] = set()  # peers that have asked for the final model over their current link
 
     @property
     def has_ended(self) -> bool:
@@ -47,12 +52,12 @@ class Ending:
         return self._donor == self._host.slot
 
     def offer(self) -> None:
-        """Handle that the loop of this machine has ended first."""
+        """Called when the loop of this peer has ended first."""
         self._donor = self._host.slot
 
     def link_up(self, peer: int) -> None:
         if self.end is None:
-            self.complete.discard(peer)  # a new process has its number
+            self.complete.discard(peer)  # a new process reuses its id
         else:
             self._host.send(peer, self.end)
 
@@ -71,13 +76,17 @@ class Ending:
                 self._donor = None if machine == self._host.slot else self._donor
 
     def accept(self, end: End, leader: int | None) -> None:
-        """Handle that the training is complete. leader: that of this machine."""
+        """Called when the training is complete.
+
+        Args:
+            leader: This peer's leader.
+        """
         replica, is_complete = self._replica, self.is_donor
         self.end, self._donor = end, end.donor
         if end.leader != leader or replica.step > end.step:
             replica.lag_behind()
         if is_complete or (replica.is_member and not replica.is_behind):
-            self.release_donor()  # a machine that has not begun yet may still need the model
+            self.release_donor()  # a peer that has not begun yet may still need the model
         self.finish_if_due()
 
     def release_donor(self) -> None:
@@ -89,7 +98,7 @@ class Ending:
             self.finish()
 
     def finish(self) -> None:
-        """Let the loop end. If it does not have the final state, it copies this state first, unless nobody sees its output."""
+        """Let the loop end. If it does not have the final state, it copies this state first, unless its output is hidden."""
         replica = self._replica
         if replica.is_member or self._is_secondary:
             self.release_donor()

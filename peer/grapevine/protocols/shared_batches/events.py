@@ -1,4 +1,4 @@
-"""What `Steps` (steps.py) demands from its host: to let the training loop continue, or to exchange large data with other machines."""
+"""Events that `Steps` (steps.py) emits to its driver, to resume the training loop or to transfer large data between peers."""
 
 from __future__ import annotations
 
@@ -10,67 +10,91 @@ from grapevine.protocols.shared_batches.messages import Done, Message, Origin
 
 
 class Begin(NamedTuple):
-    """The loop may begin with the model that it has. donates_to: the machines to which it must send its state before."""
+    """The loop may start with its own model.
+
+    Attributes:
+        donates_to: The peers to which it must first send its state.
+    """
 
     donates_to: tuple[int, ...]
 
 
 class Result(NamedTuple):
-    """The result of the step in which the loop is."""
+    """The result of the loop's current step."""
 
     done: Done
 
 
 class More(NamedTuple):
-    """The loop of a task must compute further rows of its batch (`Steps.part`), and then add its gradient again. keeps: as in `Redo`."""
+    """The loop of a task must compute additional samples of its batch (`Steps.part`), and then add its gradient again.
+
+    Attributes:
+        keeps: Whether to accumulate onto the last gradient. If False, other peers have computed that gradient's samples.
+    """
 
     keeps: bool
 
 
 class Transfer(NamedTuple):
-    """The gradient of this machine must be exchanged with other machines. The host then calls `Steps.transferred`."""
+    """This peer's gradient must be all-reduced. The driver then calls `Steps.transferred`."""
 
     close: Close
 
 
 class Copy(NamedTuple):
-    """Another machine sends its state to this one. When the host has received it, it calls `Steps.copied`. origin: identifies the state;
-    None: any state, because the training is complete."""
+    """Another peer sends its state to this one. When the driver has received it, it calls `Steps.copied`.
+
+    Attributes:
+        origin: Identifies the state; None: any state, because the training is complete.
+    """
 
     donor: int
     origin: Origin | None
 
 
 class Load(NamedTuple):
-    """The loop must continue with the state that the host has received. Its gradient is dropped.
+    """The loop must continue with the state that the driver has received. Its gradient is dropped.
 
-    is_final: whether this is the state at the end of the training."""
+    Attributes:
+        is_final: Whether this is the state at the end of the training.
+    """
 
     is_final: bool = False
 
 
 class Rested(NamedTuple):
-    """The steps are faster without this machine, so its loop waits for long. link_seconds: how long its link needs for a gradient, if this
-    is the reason; otherwise 0."""
+    """This peer goes idle, because steps are faster without it.
+
+    Attributes:
+        link_seconds: The time to send a gradient over its link, if the link is the reason; otherwise 0.
+    """
 
     link_seconds: float
 
 
 class Donate(NamedTuple):
-    """The training is complete, and another machine needs the final state of this loop."""
+    """The training is complete, and another peer needs the final state of this loop."""
 
     to: int
 
 
 class Ended(NamedTuple):
-    """The training is complete. The loop must make no more steps. has_model: whether it has the final model. If not, nobody needs
-    it here, and the process can exit."""
+    """The training is complete. The loop must run no more steps.
+
+    Attributes:
+        has_model: Whether it has the final model. If not, nobody needs it here, and the process can exit.
+    """
 
     has_model: bool = True
 
 
 class Failed(NamedTuple):
-    """This machine can't take part. sentence: the reason. is_refusal: whether its loop must end. Otherwise it may continue alone."""
+    """This peer can't participate.
+
+    Attributes:
+        sentence: The reason.
+        is_refusal: Whether its loop must end. Otherwise it may continue alone.
+    """
 
     sentence: str
     is_refusal: bool = True
@@ -80,8 +104,13 @@ StepEvent: TypeAlias = Begin | Result | More | Transfer | Copy | Load | Rested |
 
 
 class Host:
-    """What the parts of `Steps` know of their host. links: the connected machines. outbox: the messages to send, each with its
-    receiver. events: what the host must do."""
+    """The interface between the components of `Steps` and the driver that does their I/O.
+
+    Attributes:
+        links: The connected peers.
+        outbox: The messages to send, each with its receiver.
+        events: What the driver must do.
+    """
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
@@ -99,7 +128,7 @@ class Host:
         self.events.append(event)
 
     def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[StepEvent], object]) -> None:
-        """Pass on the messages and the events, also those that arise meanwhile."""
+        """Dispatch all pending messages and events, including those produced while dispatching."""
         while self.outbox or self.events:
             messages, self.outbox[:] = self.outbox[:], []
             for peer, message in messages:

@@ -12,12 +12,16 @@ from grapevine.protocols.shared_batches.rules import Rules
 #: The `SilenceLimit` for the leader. It shrinks with each step.
 MAX_SILENT_SECONDS: Final = 4.8
 SILENT_DECAY: Final = 0.999
-#: The machine of a script sends a heartbeat to the leader after so many seconds without a gradient.
+#: The peer of a script sends a heartbeat to the leader after this many seconds without a gradient.
 HEARTBEAT_SECONDS: Final = 0.2
 
 
 class Heartbeats:
-    """suspected: a leader that was lost because it was silent. It may only have been slow."""
+    """Schedules a follower's heartbeats and detects a silent leader.
+
+    Attributes:
+        suspected: A leader that was lost because it was silent. It may only have been slow.
+    """
 
     def __init__(self, rules: Rules, replica: Replica) -> None:
         self.limit = SilenceLimit(MAX_SILENT_SECONDS, SILENT_DECAY)
@@ -32,8 +36,11 @@ class Heartbeats:
 
     @property
     def silent_at(self) -> float | None:
-        """None if this machine expects no heartbeats. On a slow link, they wait for seconds behind the bytes of a large vector. So
-        during a transfer, only the end of the link or the deadline of the transfer shows that the leader is lost."""
+        """When the leader times out, or None if this peer expects no heartbeats.
+
+        On a slow link, they wait for seconds behind the bytes of a large vector. So during a transfer, only the end of the link or the
+        deadline of the transfer shows that the leader is lost.
+        """
         replica = self._replica
         if replica.sums.running or replica.copy is CopyState.FETCHING:
             return None
@@ -41,7 +48,7 @@ class Heartbeats:
         return self._heard_at + self.limit.seconds if is_waiting else None
 
     def restart(self, now: float) -> None:
-        """Count the silence of the leader from now on."""
+        """Restart the leader's timeout."""
         self._heard_at = now
 
     def sent(self, now: float) -> None:

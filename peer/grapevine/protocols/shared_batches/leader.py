@@ -1,13 +1,13 @@
-"""The leader of a cluster: the machine that decides which gradients a step contains.
+"""The leader of a cluster: the peer that decides which gradients a step contains.
 
-It waits until all machines have sent their gradients, or until a deadline (`Stragglers`). It does not wait for a straggler again before
-that machine has caught up. A machine that joins gets the state of another one directly after a step.
+It waits until all peers have sent their gradients, or until a deadline (`Stragglers`). It does not wait for a straggler again before that
+peer has caught up. A peer that joins gets the state of another one directly after a step.
 
-Small models travel to the leader, which sends back the mean gradient. Large ones travel directly between the machines (`Close`).
+Small gradients are sent to the leader, which sends back the mean gradient. Large ones are all-reduced directly between the peers (`Close`).
 
     STARTING --> COLLECTING <--> REDUCING        each of them <--> PAUSED
 
-Each event is recorded first. Then the step function of the present `Phase` runs. The leader's records are in leading/.
+Each event is recorded first. Then the step function of the current `Phase` runs. The leader's records are in leading/.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ from grapevine.protocols.shared_batches.messages import (
 )
 from grapevine.protocols.shared_batches.rules import Rules
 
-#: A new leader waits so many seconds until the machines of the last step have joined it.
+#: A new leader waits this many seconds until the peers of the last step have joined it.
 REJOIN_SECONDS: Final = 1.0
-#: Gradients of at most so many bytes travel to the leader. Larger ones travel directly between all machines.
+#: Gradients of at most this many bytes are sent to the leader. Larger ones are sent directly between all peers.
 SMALL_BYTES: Final = 1 << 17
-#: The same between processes of one computer. There, the number of messages costs more than the bytes that pass through the leader.
+#: The same between processes of one host. There, the number of messages costs more than the bytes that pass through the leader.
 LOCAL_BYTES: Final = 1 << 18
-#: The leader sends a sign of life if a step takes longer than this.
+#: The leader sends a heartbeat if a step takes longer than this.
 BEAT_SECONDS: Final = 0.15
-#: Each leader has so many numbers for its attempts to add up the gradients of a step.
+#: Each leader has this many attempt numbers for the all-reduces of a step.
 ATTEMPTS_OF_LEADER: Final = 16
-#: How long the first step waits until enough machines have joined.
+#: How long the first step waits until enough peers have joined.
 START_SECONDS: Final = 120.0
 #: How long a leader that has met another one waits for its answer.
 RIVAL_SECONDS: Final = 1.0
@@ -58,25 +58,37 @@ RIVAL_SECONDS: Final = 1.0
 class Phase(Enum):
     """What the leader waits for."""
 
-    STARTING = auto()  # enough machines for the first step
+    STARTING = auto()  # enough peers for the first step
     COLLECTING = auto()  # the gradients of the open step
     REDUCING = auto()  # the reports of an all-reduce
     PAUSED = auto()  # the answer of another leader; the former phase continues after it
 
 
 class Start(NamedTuple):
-    """min_machines: how many machines must have joined before the first step.
-    can_donate: whether the leader's loop can send its state before this step. It can't while it waits for the result."""
+    """The conditions for a leader's first step.
+
+    Attributes:
+        min_machines: How many peers must have joined before the first step.
+        can_donate: Whether the leader's loop can send its state before this step. It can't while it waits for the result.
+    """
 
     min_machines: int
     can_donate: bool
 
 
 class Leader:
-    """Decides about the steps of a cluster, on the machine `slot`.
+    """Coordinates the training steps of a cluster. It runs on the peer `slot`.
 
-    term, origin: as in `History`. min_machines, can_donate: as in `Start`. outbox: the messages to send, each with its receiver.
-    is_away: whether the loop of this machine makes steps alone, which the leader does not see. Other machines must not join then."""
+    Args:
+        term: The election term, which increases with each new leader.
+        origin: The model state before the open step.
+        min_machines: How many peers must join before the first step.
+        can_donate: Whether the leader's loop can send its state before that step.
+
+    Attributes:
+        outbox: The messages to send, each with its receiver.
+        is_away: Whether the local loop is training alone, bypassing the leader. Other peers must not join then.
+    """
 
     def __init__(
         self,
@@ -117,7 +129,7 @@ class Leader:
 
     @property
     def has_resigned(self) -> bool:
-        """Whether this machine rests after the last step, so that another one leads."""
+        """Whether this peer goes idle after the last step, so that another one leads."""
         plan = None if self.history.last is None else self.history.last.plan
         return plan is not None and self.slot in plan.resting
 
@@ -128,10 +140,14 @@ class Leader:
     def _send(self, slot: int, message: Message) -> None:
         self.outbox.append((slot, message))
 
-    # events of this machine
+    # events of this peer
 
     def inherit(self, plan: Plan, links: set[int], expected: set[int]) -> None:
-        """Continue the work of a former leader. expected: as in `Roster`."""
+        """Take over from the previous leader.
+
+        Args:
+            expected: The peers of its last step, which still have to join this leader.
+        """
         self.planner.inherit(plan, links)
         self.roster.expected.update(expected)
 
@@ -140,13 +156,13 @@ class Leader:
             self._start = self._start._replace(min_machines=min_machines)
 
     def go_away(self) -> bool:
-        """Let the loop of this machine make steps alone, unless another machine takes part or waits. Return whether it may."""
+        """Let the loop of this peer run steps alone, unless another peer participates or waits. Return whether it may."""
         is_alone = self.roster.machines.keys() == {self.slot} and not self.roster.pending and self.origin.step > 0
         self.is_away |= is_alone
         return is_alone
 
     def come_back(self, num_steps: int) -> None:
-        """Handle that this machine has made so many steps alone."""
+        """Record that this peer ran this many steps alone."""
         self.is_away = False
         self.history.add_unseen(num_steps)
 
@@ -186,17 +202,17 @@ class Leader:
                 deadline = self._open.all_reduce.until
         return self._beat_at if deadline is None else min(deadline, self._beat_at)
 
-    # events of any machine
+    # events of any peer
 
     def probe(self, slot: int, probe: Probe, now: float) -> None:
         self.roster.resting.links.add(slot, 0 if probe.vector is None else probe.vector.nbytes, probe.num_left, now)
 
     def join(self, slot: int, join: Join, now: float) -> None:
-        """Handle a machine that wants to take part."""
+        """Handle a peer that wants to participate."""
         roster, resting, history, all_reduce = self.roster, self.roster.resting, self.history, self._open.all_reduce
         roster.join(slot, join)
         if all_reduce is not None and slot in all_reduce.close.weights.keys() - all_reduce.have:
-            self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
+            self._repeat(slot, now)  # it left briefly, and will not report its all-reduce
         if self._rules.stragglers == "redo" and self._open.all_reduce is None:
             self._open.remove(slot)  # it sends this gradient again, and must not change it meanwhile
         self._open.backups.forget(slot)
@@ -212,7 +228,7 @@ class Leader:
         self._step(now)
 
     def leave(self, slot: int, now: float) -> None:
-        """Handle a machine that was lost or has left."""
+        """Handle a peer that was lost or has left."""
         self.roster.leave(slot)
         if self._open.all_reduce is None:
             self._open.remove(slot)
@@ -222,12 +238,16 @@ class Leader:
         self._step(now)
 
     def release(self, slot: int, links: Collection[int], now: float) -> None:
-        """Let a machine leave whose script has ended before the others. links: the connected machines."""
+        """Let a peer leave whose script has ended before the others.
+
+        Args:
+            links: The connected peers.
+        """
         self.outbox += [(each, Gone(slot)) for each in (*links, self.slot)]
         self.leave(slot, now)
 
     def add(self, slot: int, gradient: Gradient, now: float) -> None:
-        """Handle the gradient of a machine. It is dropped if its step is over."""
+        """Handle the gradient of a peer. It is dropped if its step is over."""
         step, machine = self._open, self.roster.machines.get(slot)
         if machine is None:
             return
@@ -256,7 +276,7 @@ class Leader:
         self._step(now)
 
     def have(self, slot: int, have: Have, now: float) -> None:
-        """Handle the report of a machine that it has the sum of a large model, or that an exchange has failed."""
+        """Handle a peer's report that its all-reduce completed or failed."""
         all_reduce = self._open.all_reduce
         if all_reduce is None or (have.step, have.attempt) != (all_reduce.close.step, all_reduce.close.attempt):
             return
@@ -280,7 +300,7 @@ class Leader:
                 pass
 
     def _step_starting(self, now: float) -> None:
-        """Open the first step if enough machines have joined. Those with another model copy that of this machine."""
+        """Open the first step if enough peers have joined. Those with another model copy that of this peer."""
         start, roster = self._start, self.roster
         assert start is not None
         is_enough = len(roster.pending) >= start.min_machines or now >= self._elected_at + START_SECONDS
@@ -315,7 +335,7 @@ class Leader:
                 self._close(now)
 
     def _step_reducing(self, now: float) -> None:
-        """Finish the step if the machines have the sum, or at the deadline."""
+        """Finish the step if the peers have the all-reduce result, or at the deadline."""
         all_reduce = self._open.all_reduce
         assert all_reduce is not None
         if self.roster.lacks_state:
@@ -355,13 +375,13 @@ class Leader:
             self._welcome(slot, self.origin)
         return True
 
-    # machines that join after the start
+    # peers that join after the start
 
     def _admit(self, slot: int, join: Join) -> None:
-        """Welcome a machine that has the present state or the one before it. Any other one gets the state after a step."""
+        """Welcome a peer that has the current state or the one before it. Any other one gets the state after a step."""
         self.planner.expect(slot, join)
         last = self.history.last
-        # A refused machine would send the same gradient again, without end.
+        # A refused peer would send the same gradient again, without end.
         if join.origin is None or self.is_away or slot in self._open.refused:
             self.roster.pending[slot] = join
         elif join.origin == self.origin:
@@ -374,7 +394,7 @@ class Leader:
             self.roster.stop_awaiting(slot)  # it sends no gradient before it has the state
 
     def _take_joining(self, kind: str) -> dict[int, Join]:
-        """Return the machines that get the state after the open step. There are none if a newer checkpoint will replace that state."""
+        """Return the peers that get the state after the open step. There are none if a newer checkpoint will replace that state."""
         if self._has_checkpoint(self.origin.step + 2):
             return {}
         is_in_step = any(each.about.last_kind for each in self._open.gradients.values())
@@ -385,7 +405,7 @@ class Leader:
         self._send(slot, Welcome(origin, donor, self.planner.plan))
 
     def _go_back(self) -> None:
-        """Continue with the newest state that a machine has, because none of them has the present one."""
+        """Continue with the newest state that a peer has, because none of them has the current one."""
         slot, join = max(self.roster.pending.items(), key=lambda pair: (pair[1].origin or Origin(), -pair[0]))
         if join.origin is not None:
             self.history.jump_to(join.origin)
@@ -395,7 +415,7 @@ class Leader:
     # the end of a step
 
     def _close(self, now: float) -> None:
-        """End the step with the gradients that have arrived, unless other machines must compute missing rows first."""
+        """End the step with the gradients that have arrived, unless other peers must compute missing samples first."""
         step, roster = self._open, self.roster
         if self._rules.stragglers == "redo" and self._request_missing_rows(now):
             return
@@ -410,7 +430,7 @@ class Leader:
             self._finish(mean, now)
 
     def _request_missing_rows(self, now: float) -> bool:
-        """Ask the machines whose gradients have arrived for the rows that are missing. Return whether there are any."""
+        """Ask the peers whose gradients have arrived for the samples that are missing. Return whether there are any."""
         step, roster = self._open, self.roster
         requests = step.backups.assign(step.gradients, roster.speeds.of(roster.machines), self._rules.min_samples, now)
         if not requests:
@@ -424,7 +444,7 @@ class Leader:
 
     def _begin_all_reduce(self, now: float) -> None:
         step = self._open
-        # Another leader may have begun the same step, so each has its own numbers.
+        # Another leader may have begun the same step, so each has its own range of attempt numbers.
         attempt = step.next_attempt(first=ATTEMPTS_OF_LEADER * (8 * self.history.term + self.slot % 8))
         weights = {slot: step.gradients[slot].about.weight for slot in sorted(step.gradients)}
         receivers = tuple(slot for slot in self.roster.machines if slot not in weights)
@@ -436,7 +456,7 @@ class Leader:
         self.outbox += [(slot, close) for slot in (*weights, *receivers)]
 
     def _repeat(self, lost: int, now: float) -> None:
-        """Repeat the all-reduce of a large model without a machine that was lost."""
+        """Repeat the all-reduce of a large model without a peer that was lost."""
         step = self._open
         step.cancel_all_reduce()
         gradient = step.remove(lost)
@@ -452,7 +472,7 @@ class Leader:
             self._finish(None, now)
 
     def _finish(self, vector: Tensor | None, now: float) -> None:
-        """Send the result of the step to all machines, and open the next step."""
+        """Send the result of the step to all peers, and open the next step."""
         step, roster = self._open, self.roster
         plan = self.planner.next_plan(step, now)
         donor = self.slot if self.slot in step.gradients else min(step.gradients)

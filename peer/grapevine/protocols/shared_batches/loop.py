@@ -1,4 +1,4 @@
-"""The training loop of one machine, as the protocol sees it.
+"""The training loop of one peer, as the protocol sees it.
 
 NEW --> READY --> COMPUTING <--> WAITING
 """
@@ -31,12 +31,17 @@ class LoopState(Enum):
     NEW = auto()  # it has no model yet
     READY = auto()  # it waits for `Begin` or `Load`
     COMPUTING = auto()  # it runs its own code, also after the end
-    WAITING = auto()  # it has handed in a gradient, and waits for the result
+    WAITING = auto()  # it submitted a gradient, and waits for the result
 
 
 class Loop:
-    """gradient: the one for whose step the loop waits. origin: the state of its model, which may lack some results.
-    join: how it describes itself to a leader."""
+    """Tracks the state of the local training loop.
+
+    Attributes:
+        gradient: The submitted gradient whose result the loop waits for.
+        origin: The state of its model, which may lack some results.
+        join: The request that it sends to a leader.
+    """
 
     def __init__(self, rules: Rules, emit: Callable[[StepEvent], object]) -> None:
         self.state = LoopState.NEW
@@ -47,7 +52,7 @@ class Loop:
         self._min_samples = rules.min_samples
         self._batch_size = 0  # of a task
         self._rows: Rows = ()  # those that the loop of a task has begun in this step
-        self._further: deque[tuple[int, int]] = deque()  # the rows of stragglers that it has to compute next
+        self._further: deque[tuple[int, int]] = deque()  # the samples of stragglers that it has to compute next
         self._shard: tuple[int, float] | None = None  # the samples of its own shard, and their seconds
 
     @property
@@ -84,7 +89,7 @@ class Loop:
         self.origin, self._rows, self._shard = origin, (), None
         self.resume(event)
 
-    # the rows of a task
+    # the samples of a task
 
     @property
     def has_further_rows(self) -> bool:
@@ -95,7 +100,7 @@ class Loop:
         self.resume(More(redo.keeps))
 
     def take_rows(self, shard: Part, num_samples: int, *, is_late: bool) -> slice:
-        """As `Steps.part`."""
+        """Return the samples that a task computes next: its shard, or a straggler's samples after `More`."""
         self._batch_size = num_samples
         part = slice(*self._further.popleft()) if self._further else shard.of(num_samples)
         rows = range(num_samples)[part]
@@ -105,7 +110,7 @@ class Loop:
         return slice(rows.start, rows.stop)
 
     def task_gradient(self, about: Contribution, samples: int, seconds: float, size: int) -> Gradient:
-        """Return a gradient with all rows of this step. Its samples and seconds describe only the own shard."""
+        """Return a gradient that covers all samples computed in this step. Its `samples` and `seconds` describe only this peer's shard."""
         samples, seconds = self._shard = self._shard or (samples, seconds if samples else 0.0)
         about = about._replace(batch_size=self._batch_size)
         return Gradient(self.next_step, about, seconds, samples, 0, size, None, self._rows)

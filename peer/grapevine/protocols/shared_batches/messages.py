@@ -1,6 +1,7 @@
-"""The messages that the machines of a cluster send each other for a common training step, and how they travel as bytes.
+"""The messages of the loader-sharding protocol, and their serialization.
 
-A message is a protobuf header, and possibly a vector of float32 after it. proto/grapevine/v1/shared_batches.proto declares the headers."""
+A message is a protobuf header, and possibly a vector of float32 after it. proto/grapevine/v1/shared_batches.proto declares the headers.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +24,20 @@ def _parts(value: dict[int, Part]) -> dict[int, Part]:
     return parts
 
 
-#: It travels after the header.
+#: It is sent after the header.
 Vector: TypeAlias = Tensor | None
-#: Ranges of rows of a batch, each with its start and its stop.
+#: Ranges of samples of a batch, each with its start and its stop.
 Rows: TypeAlias = tuple[tuple[Number, Number], ...]
 
 
 class Origin(NamedTuple):
-    """Identifies a state of the model. Two machines with the same origin have the same model.
+    """Identifies a state of the model. Two peers with the same origin have the same model.
 
-    step: the number of the next step. leader, term: the leader that made the last step (`leader_id`), and its term. Before the first step,
-    `term` can be a digest of the state. So machines that begin with the same state do not copy it."""
+    Attributes:
+        step: The number of the next step.
+        leader, term: The leader that made the last step (`leader_id`), and its term. Before the first step, `term` can be a digest of the
+            state. So peers that begin with the same state do not copy it.
+    """
 
     step: Number = 0
     term: Number = 0
@@ -41,20 +45,25 @@ class Origin(NamedTuple):
 
 
 def leader_id(slot: int, now: float) -> int:
-    """Return the id of a machine that takes over as leader at this time. After a restart, it can have the same term as before, but makes
-    other steps."""
+    """Return the id of a peer that takes over as leader at this time.
+
+    After a restart, it can have the same term as before, but makes other steps.
+    """
     return round(1000 * now) << 12 | slot
 
 
 class Plan(NamedTuple):
-    """Which part of each batch every machine computes.
+    """Which shard of each batch every peer computes.
 
-    parts: the part of each machine, by its number. delay: so many more batches keep the old parts, because loaders have
-    requested them already.
-    resting: the machines that do not take part, because the steps would take longer with them.
-    too_far: those that were refused when they joined, each with the seconds that its link needs for a gradient. The number is 0 if the link
-    is fast: then the steps are too short for the machine.
-    speeds: as in `Share`. Those that rest keep their last one. Before they are measured, all machines count as equally fast."""
+    Attributes:
+        parts: The shard of each peer, by peer id.
+        delay: This many more batches keep the old shards, because loaders have requested them already.
+        resting: The peers that do not participate, because the steps would take longer with them.
+        too_far: Those that were refused when they joined, each with the seconds that its link needs for a gradient. The number is 0 if the
+            link is fast: then the steps are too short for the peer.
+        speeds: Each peer's throughput relative to the fastest peer. Idle peers keep their last value. Before they are measured, all peers
+            count as equally fast.
+    """
 
     parts: Annotated[dict[Number, Part], _parts]
     delay: Number
@@ -63,7 +72,7 @@ class Plan(NamedTuple):
     speeds: dict[Number, Amount] = {}  # noqa: RUF012
 
     def share_of(self, machine: int) -> Share:
-        """The part is empty if the machine has joined so late that the plan does not contain it yet."""
+        """Return one peer's view of the plan. Its shard is empty if it joined too late to be in the plan."""
         speed = self.speeds.get(machine, 1.0) if machine in self.parts else 0.0
         lacking = sum(1 - other for other in self.speeds.values())
         return Share(
@@ -72,10 +81,12 @@ class Plan(NamedTuple):
 
 
 class Hello(NamedTuple):
-    """Sent over each new link, and by a leader to all machines when this changes: who leads the sender's cluster, and how far it is.
+    """Announces the sender's leader and progress. It is sent over each new link, and broadcast by a leader after a change.
 
-    leader: -1 if the sender does not train yet. is_answer: the sender and the receiver both lead machines, and the sender makes no further
-    step before one of them gives up."""
+    Attributes:
+        leader: -1 if the sender does not train yet.
+        is_answer: The sender and the receiver both lead peers, and the sender makes no further step before one of them gives up.
+    """
 
     term: Number
     leader: Number
@@ -84,14 +95,18 @@ class Hello(NamedTuple):
 
 
 class Join(NamedTuple):
-    """The request of a machine to its leader to take part from now on. origin: the state of its model; None if it has to copy one.
+    """The request of a peer to its leader to participate from now on.
 
-    after: the kind of the last gradient of this machine. The steps of several optimizers alternate, so it can only join after a step of
-    the same optimizer.
-    waits: the cluster must wait until this machine has the state, because it could not follow the last time.
-    whole_seconds: how long this machine needs for a step alone; 0: unknown. num_elements: the size of its gradient; 0: unknown.
-    is_secondary: whether this is a further process of a machine, whose output nobody sees.
-    ratio: of `--compress`, or 0. With it, `num_elements` counts the compressed bytes."""
+    Attributes:
+        origin: The state of its model; None if it has to copy one.
+        after: The kind of the last gradient of this peer. The steps of several optimizers alternate, so it can only join after a step of
+            the same optimizer.
+        waits: The cluster must wait until this peer has the state, because it could not follow the last time.
+        whole_seconds: How long this peer needs for a step alone; 0: unknown.
+        num_elements: The size of its gradient; 0: unknown.
+        is_secondary: Whether this is a secondary process of a host, whose output is hidden.
+        ratio: The compression ratio of `--compress`, or 0. With it, `num_elements` counts the compressed bytes.
+    """
 
     origin: Origin | None
     after: str = ""
@@ -108,15 +123,24 @@ class Join(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Useless bytes, with which the leader measures the link to a machine. Several come before a `Join`. num_left: how many more follow."""
+    """Padding with which the leader measures the bandwidth to a peer. Several come before a `Join`.
+
+    Attributes:
+        num_left: How many more follow.
+    """
 
     num_left: Number
     vector: Vector
 
 
 class Welcome(NamedTuple):
-    """The reply of the leader to `Join`: this machine takes part. origin: the state with which it continues. donor: the machine that
-    sends it this state; None if it has it already. donates_to: the machines to which the receiver must send its state."""
+    """The reply of the leader to `Join`: this peer participates.
+
+    Attributes:
+        origin: The state with which it continues.
+        donor: The peer that sends it this state; None if it has it already.
+        donates_to: The peers to which the receiver must send its state.
+    """
 
     origin: Origin
     donor: Number | None
@@ -125,12 +149,17 @@ class Welcome(NamedTuple):
 
 
 class Gradient(NamedTuple):
-    """The gradient of a machine's part of a batch, or only the information about it if the model is large.
+    """The gradient of a peer's shard of a batch, or only its metadata if the model is large.
 
-    step: the number of the step. seconds: how long the machine has computed. samples: how many samples it has computed. If it has
-    none, a script computes one that does not count, and a task takes 0 seconds.
-    num_ahead: how many batches its data loader has requested in advance. num_elements: the size of the vector.
-    rows: those that the gradient of a task contains. After a `Redo`, `seconds` and `samples` still describe only the own shard."""
+    Attributes:
+        step: The number of the step.
+        seconds: How long the peer has computed.
+        samples: How many samples it has computed. If it has none, a script computes one that does not count, and a task takes 0 seconds.
+        num_ahead: How many batches its data loader has requested in advance.
+        num_elements: The size of the vector.
+        rows: The samples that the gradient of a task contains. After a `Redo`, `seconds` and `samples` still describe only the peer's own
+            shard.
+    """
 
     step: Number
     about: Contribution
@@ -143,8 +172,11 @@ class Gradient(NamedTuple):
 
 
 class Redo(NamedTuple):
-    """The request of the leader to compute these rows of a straggler too, and to send the gradient again. keeps: whether the rows of the
-    last gradient stay in it. If not, other machines have them."""
+    """The request of the leader to compute these samples of a straggler too, and to send the gradient again.
+
+    Attributes:
+        keeps: Whether the samples of the last gradient stay in it. If not, other peers have them.
+    """
 
     step: Number
     rows: Rows
@@ -152,8 +184,11 @@ class Redo(NamedTuple):
 
 
 class Have(NamedTuple):
-    """The report of a machine to the leader that it has the sum of a large model. lost: the machine with which the exchange failed, or
-    None."""
+    """Reports the outcome of a peer's all-reduce to the leader.
+
+    Attributes:
+        lost: The peer with which the exchange failed, or None.
+    """
 
     step: Number
     attempt: Number
@@ -161,9 +196,14 @@ class Have(NamedTuple):
 
 
 class Done(NamedTuple):
-    """The result of a step. before, after: the state of the model before and after it. donates_to: the machines to which the receiver must
-    send its state after this step. vector: the mean gradient; None if the machines have exchanged it in this attempt (`Close`), or if no
-    machine has a gradient. kind: that of the gradients."""
+    """The result of a step.
+
+    Attributes:
+        before, after: The state of the model before and after it.
+        donates_to: The peers to which the receiver must send its state after this step.
+        vector: The mean gradient; None if the peers have exchanged it in this attempt (`Close`), or if no peer has a gradient.
+        kind: The kind of the gradients.
+    """
 
     before: Origin
     after: Origin
@@ -176,50 +216,67 @@ class Done(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """The announcement that the sender will send its state with so many bytes. step: the next step in this state."""
+    """The announcement that the sender will send its state with this many bytes.
+
+    Attributes:
+        step: The next step in this state.
+    """
 
     step: Number
     num_bytes: Number
 
 
 class Rest(NamedTuple):
-    """The reply of the leader to `Join` if the steps are faster without a machine. plan: the machine in it takes over as leader,
-    if the leader itself rests too."""
+    """The reply of the leader to `Join` if the steps are faster without a peer.
+
+    Attributes:
+        plan: The peer in it takes over as leader, if the leader itself goes idle too.
+    """
 
     plan: Plan
 
 
 class Wake(NamedTuple):
-    """The request of the leader to a resting machine to take part again."""
+    """The request of the leader to an idle peer to participate again."""
 
 
 class Refused(NamedTuple):
-    """The reply of the leader to a machine that can't join. sentence: the reason."""
+    """The reply of the leader to a peer that can't join.
+
+    Attributes:
+        sentence: The reason.
+    """
 
     sentence: str
 
 
 class Beat(NamedTuple):
-    """A heartbeat: of the leader while a step takes long, or of a script's machine to the leader."""
+    """A heartbeat: of the leader while a step takes long, or of a script's peer to the leader."""
 
 
 class Dropped(NamedTuple):
-    """The message of the leader that a machine was absent for too long, and gets no more results. It has to join again."""
+    """The message of the leader that a peer was absent for too long, and gets no more results. It has to join again."""
 
 
 class Lost(NamedTuple):
-    """The report of a machine to all others that it has lost the leader with this term. step: how far its own state is."""
+    """The report of a peer to all others that it has lost the leader with this term.
+
+    Attributes:
+        step: The sender's next step.
+    """
 
     term: Number
     step: Number
 
 
 class End(NamedTuple):
-    """From a machine to the leader: its loop has ended. From the leader to all: the training is complete.
+    """From a peer to the leader: its loop has ended. From the leader to all: the training is complete.
 
-    donor: a machine that has the final model.
-    leader: the leader of this machine. Those with another one have trained apart from it, and have another model. step: the
-    number of its steps. A machine that has missed some and counts its own may have made more."""
+    Attributes:
+        donor: A peer that has the final model.
+        leader: The leader of this peer. Those with another one have trained apart from it, and have another model.
+        step: The number of its steps. A peer that has missed some and counts its own may have made more.
+    """
 
     donor: Number
     leader: Number | None
@@ -227,7 +284,7 @@ class End(NamedTuple):
 
 
 class Gone(NamedTuple):
-    """The reply of the leader to `End`, to all machines, if other scripts still train: this machine only leaves."""
+    """The reply of the leader to `End`, to all peers, if other scripts still train: this peer only leaves."""
 
     machine: Number
 
@@ -237,7 +294,7 @@ class NeedModel(NamedTuple):
 
 
 class Complete(NamedTuple):
-    """The reply to `End`: the sender has the final model, and needs no other machine any more."""
+    """The reply to `End`: the sender has the final model, and needs no other peer any more."""
 
 
 Message: TypeAlias = (

@@ -1,6 +1,7 @@
-"""Measures the link from a machine to the leader, with a burst of probes before its `Join`.
+"""Measures the link from a peer to the leader, with a burst of probes before its `Join`.
 
-With a large model, a single all-reduce over a slow link can cost more than all machines gain."""
+With a large model, a single all-reduce over a slow link can cost more than sharding saves.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +15,26 @@ from grapevine.balancing.links import MIN_PROBED
 from grapevine.balancing.medians import median
 from grapevine.protocols.shared_batches.messages import Join, Probe
 
-#: A link is slow below so many bytes per second.
+#: A link is slow below this many bytes per second.
 SLOW_BYTES: Final = 60e6
-#: A burst has so many messages of so many elements. After each rest, the messages are twice as large, up to the limit, because a
+#: A burst has this many messages of this many elements. After each idle period, the messages are twice as large, up to the limit, because a
 #: connection over a long distance begins slowly.
 NUM_PROBES: Final = 13
 PROBE_ELEMENTS: Final = 1 << 15
 MAX_PROBE_ELEMENTS: Final = 1 << 17
-#: So many of these messages give one measurement.
+#: This many of these messages give one measurement.
 PROBES_OF_RATE: Final = 4
 
 
 class Bursts:
-    """Makes the probes of one machine."""
+    """Makes the probes of one peer."""
 
     def __init__(self) -> None:
         self._num_elements = PROBE_ELEMENTS
         self._is_due = True
 
     def repeat(self) -> None:
-        """Probe before the next `Join`, because the leader is new or a rest is over."""
+        """Probe before the next `Join`, because the leader is new or an idle period is over."""
         self._is_due = True
 
     def enlarge(self) -> None:
@@ -48,10 +49,10 @@ class Bursts:
 
 
 class Links:
-    """Measures how fast the leader receives bytes from each machine."""
+    """Measures how fast the leader receives bytes from each peer."""
 
     def __init__(self) -> None:
-        self._num_bytes = 0  # from all machines, because they may share the link of the leader
+        self._num_bytes = 0  # from all peers, because they may share the link of the leader
         self._marks: dict[int, list[tuple[float, int]]] = {}
         self._rates: dict[int, float] = {}
 
@@ -67,11 +68,11 @@ class Links:
                 self._rates[machine] = median(rates)
 
     def rate(self, machine: int) -> float:
-        """Return the bytes per second of the link to a machine. Infinite: it is not measured."""
+        """Return the bytes per second of the link to a peer. Infinite: it is not measured."""
         return self._rates.get(machine, math.inf)
 
     def seconds(self, machine: int, num_elements: int) -> float:
-        """Return how long the machine needs at least to send a gradient with 8 bits for each value. 0: its link is not known to be slow."""
+        """Return how long the peer needs at least to send a gradient quantized to int8. 0: its link is not known to be slow."""
         rate = self.rate(machine)
         return num_elements / rate if rate < SLOW_BYTES else 0.0
 

@@ -1,7 +1,7 @@
-"""One machine's replica of the model: which state it has, and how its loop catches up.
+"""One peer's replica of the model: which state it has, and how its loop catches up.
 
-If a step ended without the gradient of this machine, the replica keeps its result until the loop asks for it. So the loop makes the same
-steps as all others, only later. If it is too late, or if the machine was disconnected, it copies the state of another one.
+If a step ended without the gradient of this peer, the replica keeps its result until the loop asks for it. So the loop makes the same steps
+as all others, only later. If it is too late, or if the peer was disconnected, it copies the state of another one.
 """
 
 from __future__ import annotations
@@ -23,25 +23,32 @@ from grapevine.protocols.shared_batches.messages import (
 from grapevine.protocols.shared_batches.rules import MAX_MISSED
 from grapevine.protocols.shared_batches.sums import Sums
 
-#: Results that the loop has not asked for yet take at most so many bytes.
+#: Results that the loop has not asked for yet take at most this many bytes.
 MAX_KEPT_BYTES: Final = 1 << 29
 
 
 class Membership(Enum):
-    OUTSIDE = auto()  # the machine has to join
+    OUTSIDE = auto()  # the peer has to join
     MEMBER = auto()  # it gets the results of the steps; after the end, it has the final model
     RESTING = auto()  # the steps are faster without it, so it waits for `Wake`
 
 
 class CopyState(Enum):
     NONE = auto()
-    FETCHING = auto()  # the state of another machine is on its way
+    FETCHING = auto()  # the state of another peer is on its way
     ARRIVED = auto()  # it is here, but the loop still computes
 
 
 class Replica:
-    """origin: the state after the last result that has arrived; None before the start. kept: results that the loop has not asked for.
-    donor: the source of the last copy. is_final: whether that was a copy of the final model. needs_hold: as `Join.waits`."""
+    """Tracks the state of the local model replica.
+
+    Attributes:
+        origin: The state after the last result that has arrived; None before the start.
+        kept: Results that the loop has not asked for.
+        donor: The source of the last copy.
+        is_final: Whether that was a copy of the final model.
+        needs_hold: Whether the cluster must wait during the next copy, because this peer could not catch up after the last one.
+    """
 
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
@@ -86,7 +93,7 @@ class Replica:
             self.membership = Membership.OUTSIDE
 
     def lag_behind(self, *, needs_hold: bool = False) -> None:
-        """Handle that this machine has missed results, so that it must copy the state of another one."""
+        """Called when this peer has missed results, so that it must copy the state of another one."""
         self.kept.clear()
         self.sums.take_early()
         self.leave()
@@ -94,7 +101,7 @@ class Replica:
         self.needs_hold |= needs_hold
 
     def drop_out(self) -> None:
-        """Handle that this machine is too many steps behind. If a copy is the reason, the steps must wait for the next one."""
+        """Called when this peer is too many steps behind. If a copy is the reason, the steps must wait for the next one."""
         self.lag_behind(needs_hold=self.copy is CopyState.FETCHING or self._is_catching_up)
 
     def caught_up(self) -> None:

@@ -1,12 +1,12 @@
-"""The role of one machine, with one step function for each, as in Raft.
+"""The role of one peer, with one step function for each, as in Raft.
 
     CANDIDATE --> FOLLOWER     a leader sends `Hello`, or the silent leader returns
-    CANDIDATE --> LEADER       this machine begins to train first, or wins an election (election.py)
+    CANDIDATE --> LEADER       this peer begins to train first, or wins an election (election.py)
     FOLLOWER  --> CANDIDATE    the leader is silent or disconnected
-    FOLLOWER  --> LEADER       the leader rests, and this is the first machine of the plan
-    LEADER    --> FOLLOWER     this machine rests, or meets a leader that has made more steps
+    FOLLOWER  --> LEADER       the leader goes idle, and this is the first peer of the plan
+    LEADER    --> FOLLOWER     this peer goes idle, or meets a leader that has made more steps
 
-After a partition, two groups of machines can have a leader each. The group that has made fewer steps joins the other one.
+After a partition, two groups of peers can have a leader each. The group that has made fewer steps joins the other one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from grapevine.protocols.shared_batches.probing import Bursts
 from grapevine.protocols.shared_batches.replica import CopyState, Membership, Replica
 from grapevine.protocols.shared_batches.rules import Rules
 
-#: How long a machine that begins to train waits for a leader with a lower number.
+#: How long a peer that begins to train waits for a leader with a lower id.
 FIRST_LEADER_SECONDS: Final = 10.0
 OTHER_RATIO: Final = (
     "the leader has a different value of --compress or --compress-ratio; use the same options on all peers"
@@ -50,13 +50,19 @@ OTHER_RATIO: Final = (
 
 
 class Role(Enum):
-    CANDIDATE = auto()  # the machine has no leader
+    CANDIDATE = auto()  # the peer has no leader
     FOLLOWER = auto()
     LEADER = auto()
 
 
 class Roles:
-    """leader: its number; None for a candidate. leading: the leader itself, if it is on this machine. term: as in `History`."""
+    """Runs the state machine of a peer's role.
+
+    Attributes:
+        leader: The leader's id, or None for a candidate.
+        leading: The `Leader` object, if this peer leads.
+        term: The election term, which increases with each new leader.
+    """
 
     def __init__(self, host: Host, rules: Rules, replica: Replica, ending: Ending, min_machines: int) -> None:
         self.leader: int | None = None
@@ -82,7 +88,7 @@ class Roles:
     # one step function for each role
 
     def step(self, peer: int, message: Message, now: float) -> None:
-        """Handle what a message of another machine means for the role of this one."""
+        """Handle what a message of another peer means for the role of this one."""
         if peer == self.leader:
             self.heartbeats.restart(now)
         elif self.leading is not None:
@@ -125,7 +131,7 @@ class Roles:
                 self._become_follower(leader, term, now)
             case Hello(_, leader) if peer == self.leader and leader in (-1, self._host.slot):
                 self._become_candidate(now)
-            case Join():  # the sender has missed that this machine has resigned
+            case Join():  # the sender has missed that this peer has resigned
                 self._greet(peer)
             case End() if self._may_end(peer):
                 self._ending.accept(message, self.leader)
@@ -153,7 +159,7 @@ class Roles:
                 self._ending.accept(message, self.leader)
 
     def _may_end(self, peer: int) -> bool:
-        """Return whether the `End` of this machine counts. A script that takes part only accepts that of its leader."""
+        """Return whether the `End` of this peer counts. A script that participates only accepts that of its leader."""
         return self._rules.stragglers != "wait" or not self._replica.is_member or peer == self.leader
 
     # time
@@ -195,7 +201,7 @@ class Roles:
             self.leading.start_with(min_machines)
 
     def begin(self, now: float) -> None:
-        """Handle that the loop is ready."""
+        """Called when the loop is ready."""
         if self.role is not Role.CANDIDATE:
             self.join(now)
         elif all(slot > self._host.slot for slot in self._host.links):
@@ -204,7 +210,7 @@ class Roles:
             self._election.wait_until(now + FIRST_LEADER_SECONDS)
 
     def come_back(self, step: int, now: float) -> None:
-        """Handle that the loop has reached this step, in case it has trained alone."""
+        """Called when the loop has reached this step, in case it has trained alone."""
         if self.leading is None or not self.leading.is_away:
             return
         self.leading.come_back(step - self._replica.loop.next_step)
@@ -215,7 +221,7 @@ class Roles:
 
     def link_up(self, peer: int) -> None:
         if self.leading is not None:
-            self.leading.roster.resting.add({peer})  # it may rest since the time of another leader
+            self.leading.roster.resting.add({peer})  # it may have gone idle under another leader
         self._greet(peer)
 
     def link_down(self, peer: int, now: float) -> None:
@@ -228,7 +234,7 @@ class Roles:
             self._become_candidate(now)
 
     def change_team(self, plan: Plan, now: float) -> None:
-        """Rest if the plan does not contain this machine. If the leader rests, the first machine of the plan takes over."""
+        """Go idle if the plan does not contain this peer. If the leader goes idle, the first peer of the plan takes over."""
         slot = self._host.slot
         if slot in plan.resting:
             self._replica.rest()
@@ -241,7 +247,7 @@ class Roles:
         elif self.leader not in self._host.links:
             self._become_candidate(now)
 
-    # messages of this machine
+    # messages of this peer
 
     def send(self, message: Message, now: float) -> None:
         """Send a message to the leader, if there is one."""
@@ -254,7 +260,7 @@ class Roles:
         self.send(End(self._host.slot, self.leader, self._replica.loop.next_step), now)
 
     def join(self, now: float) -> None:
-        """Ask the leader to let this machine take part, unless it copies a state, rests or has ended."""
+        """Ask the leader to let this peer participate, unless it is copying a state, is idle or has ended."""
         replica, ending = self._replica, self._ending
         if replica.copy is CopyState.FETCHING or replica.membership is Membership.RESTING:
             return
@@ -314,7 +320,7 @@ class Roles:
     # elections
 
     def _members(self) -> set[int]:
-        """Return the other machines that train with this one, as far as this machine is connected to them."""
+        """Return the other peers that train with this one, as far as this peer is connected to them."""
         links, plan = self._host.links, self._replica.plan
         return links if plan is None else links & plan.parts.keys()
 
@@ -331,16 +337,17 @@ class Roles:
 
     def _meet_rival(self, leading: Leader, hello: Hello, now: float) -> None:
         if leading.is_away:
-            self._postponed = hello  # the number of the own steps is unknown until the next gradient
+            self._postponed = hello  # the local step count is unknown until the next gradient
         elif leading.has_resigned or not self._stays_leader(leading, hello, now):
             self._rivals.clear()
             self._host.broadcast(hello._replace(is_answer=False))
             self._become_follower(hello.leader, hello.term, now)
 
     def _stays_leader(self, leading: Leader, hello: Hello, now: float) -> bool:
-        """Return whether this machine still leads, after it has met another leader.
+        """Return whether this peer still leads, after it has met another leader.
 
-        The one that is further wins. Messages take time, so both pause until they have exchanged how far they are."""
+        The one with more steps wins. Messages take time, so both pause until they have exchanged their step counts.
+        """
         slot, step, peer = self._host.slot, leading.origin.step, hello.leader
         if peer not in self._rivals or not hello.is_answer:
             self._host.send(peer, Hello(self.term, slot, step, is_answer=True))

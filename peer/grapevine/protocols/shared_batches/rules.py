@@ -1,20 +1,29 @@
-"""The options of a machine's protocol, which do not change while it runs."""
+"""The options of a peer's protocol, which do not change while it runs."""
 
 from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-#: What a step does about a straggler. `wait`: wait as long as its machine sends heartbeats; for scripts. `redo`: after a deadline, the
-#: others compute its rows; for tasks with common data. `drop`: after a deadline, end without its rows; for peers with their own data.
+#: What a step does about a straggler. `wait`: wait as long as its peer sends heartbeats; for scripts. `redo`: after a deadline, the others
+#: compute its samples; for tasks with common data. `drop`: after a deadline, end without its samples; for peers with their own data.
 Stragglers: TypeAlias = Literal["wait", "redo", "drop"]
 
-#: If a machine is behind by more steps, it gets no more results. It must copy the state when it returns.
+#: If a peer is behind by more steps, it gets no more results. It must copy the state when it returns.
 MAX_MISSED: Final = 8
 
 
 class Rules(NamedTuple):
-    """can_rest, short_seconds: as in `RestingMachines`. is_secondary, ratio: as in `Join`. has_slow_links: as in `Wire`.
-    min_samples: as in `divide`."""
+    """The fixed options of one peer's protocol.
+
+    Attributes:
+        stragglers: The straggler policy.
+        can_rest: Whether peers may go idle.
+        is_secondary: Whether this is an additional process of a host, whose output is hidden.
+        has_slow_links: True quantizes large gradients to int8, False decides by measurement, and None disables quantization.
+        short_seconds: If an unsharded step is shorter than this, secondary processes go idle.
+        ratio: The compression ratio of `--compress`, or 0.
+        min_samples: The minimum size of a non-empty shard.
+    """
 
     stragglers: Stragglers = "drop"
     can_rest: bool = True

@@ -1,9 +1,9 @@
-"""One machine's side of the protocol, as its host sees it.
+"""One peer's side of the protocol, as its driver sees it.
 
-`Steps` gets the gradients of the machine's training loop, and the messages of other machines. It passes them to its parts. Each part only
+`Steps` gets the gradients of the peer's training loop, and the messages of other peers. It passes them to its components. Each one only
 uses those below it:
 
-    worker.py     sends gradients, and carries out the decisions of the leader
+    worker.py     sends gradients, and executes the decisions of the leader
     roles.py      finds the leader, or runs it (leader.py): `Role`
     ending.py     the end of the training
     replica.py    the state of the model, and the results that the loop lacks: `Membership`, `CopyState`
@@ -42,9 +42,18 @@ from grapevine.protocols.shared_batches.worker import Worker
 
 
 class Steps:
-    """The steps of the machine `slot`. The host calls `drain` after each other method.
+    """The protocol state machine of the peer `slot`. The driver calls `drain` after every other method.
 
-    links, outbox, events: as in `Host`. min_machines: as in `start_with`. The other arguments: as in `Rules`."""
+    The keyword arguments are the fields of `Rules`.
+
+    Args:
+        min_machines: How many peers must join before the first step.
+
+    Attributes:
+        links: The connected peers.
+        outbox: The messages to send, each with its receiver.
+        events: What the driver must do.
+    """
 
     def __init__(
         self,
@@ -73,7 +82,7 @@ class Steps:
         self._worker = Worker(host, rules, self._replica, self._ending, self._roles)
 
     def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[StepEvent], object]) -> None:
-        """Pass on the messages and the events, also those that arise meanwhile."""
+        """Dispatch all pending messages and events, including those produced while dispatching."""
         self._host.drain(send, carry_out)
 
     # the state, read-only
@@ -96,12 +105,12 @@ class Steps:
 
     @property
     def is_member(self) -> bool:
-        """Whether this machine gets the results of the steps."""
+        """Whether this peer gets the results of the steps."""
         return self._replica.is_member
 
     @property
     def num_steps(self) -> int:
-        """The number of steps of the cluster so far, as far as this machine knows."""
+        """The number of steps of the cluster so far, as far as this peer knows."""
         return max(self._replica.step, 0)
 
     @property
@@ -120,27 +129,29 @@ class Steps:
 
     @property
     def is_needed(self) -> bool:
-        """After the end: whether another machine may still need the final state of this one."""
+        """After the end: whether another peer may still need the final state of this one."""
         return self._ending.is_donor and not self.links <= self._ending.complete
 
-    # the loop of this machine
+    # the loop of this peer
 
     def start_with(self, min_machines: int) -> None:
-        """Let the first step wait until so many machines have joined."""
+        """Let the first step wait until this many peers have joined."""
         self._roles.start_with(min_machines)
 
     def part(self, num_samples: int) -> slice:
-        """Return which rows of its batch the loop of a task computes next: its shard, or further rows after `More`. There are none if the
-        loop is late, so that it catches up."""
+        """Return which samples of its batch the loop of a task computes next: its shard, or additional samples after `More`.
+
+        There are none if the loop is late, so that it catches up.
+        """
         return self._loop.take_rows(self.share.part, num_samples, is_late=self.num_behind > 0 or self.has_ended)
 
     def task_gradient(self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0) -> Gradient:
-        """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
+        """Return the next gradient of a task, without its vector. Each peer sets its own bit of `present`, for `has_used`."""
         about = Contribution("task", weight, 1 << self.slot, True, "", num_exact)
         return self._loop.task_gradient(about, samples, seconds, size)
 
     def has_used(self, done: Done) -> bool:
-        """Return whether a step of a task contains the gradient of this machine."""
+        """Return whether a step of a task contains the gradient of this peer."""
         return bool(done.sum.present >> self.slot & 1)
 
     def begin(
@@ -151,9 +162,14 @@ class Steps:
         whole_seconds: float = 0.0,
         num_elements: int = 0,
     ) -> None:
-        """Take part from now on. The loop has a model, and waits for `Begin` or `Load`.
+        """Participate from now on. The loop has a model, and waits for `Begin` or `Load`.
 
-        origin: identifies the model. None if other machines may have a different one. The others: as in `Join`."""
+        Args:
+            origin: Identifies the model. None if other peers may have a different one.
+            after: The kind of this peer's last gradient, which identifies its optimizer.
+            whole_seconds: The duration of an unsharded step, or 0 if unknown.
+            num_elements: The size of the gradient, or 0 if unknown.
+        """
         if origin is not None:
             self._replica.jump_to(origin)
         self._loop.begin(after, whole_seconds, num_elements)
@@ -174,17 +190,30 @@ class Steps:
         self._replica.needs_hold = False
 
     def may_train_alone(self) -> bool:
-        """Return whether the loop may make steps without this object until its next gradient, because no other machine takes part. Machines
-        that join meanwhile wait for this gradient."""
+        """Return whether the loop may run steps without this object until its next gradient, because no other peer participates.
+
+        Peers that join meanwhile wait for this gradient.
+        """
         return self._roles.leading is not None and not self.num_behind and self._roles.leading.go_away()
 
     def transferred(self, close: Close, vector: Tensor | None, lost: int | None, now: float) -> None:
-        """Handle the end of a `Transfer`. vector: the mean gradient. lost: the machine with which an exchange failed."""
+        """Handle the end of a `Transfer`.
+
+        Args:
+            vector: The mean gradient.
+            lost: The peer with which an exchange failed.
+        """
         self._worker.transferred(close, vector, lost, now)
         self._flush(now)
 
     def copied(self, has_state: bool, now: float) -> bool:
-        """Handle the end of a `Copy`. has_state: whether the host has received the state. Return whether it will be loaded."""
+        """Handle the end of a `Copy`.
+
+        Return whether it will be loaded.
+
+        Args:
+            has_state: Whether the driver has received the state.
+        """
         is_used = self._worker.copied(has_state, now)
         self._flush(now)
         return is_used
@@ -214,7 +243,7 @@ class Steps:
         self._flush(now)
 
     def receive(self, peer: int, message: Message, now: float) -> None:
-        """Handle a message of another machine."""
+        """Handle a message of another peer."""
         self._roles.step(peer, message, now)
         if isinstance(message, NeedModel | Complete):
             self._ending.receive(peer, message)
@@ -232,7 +261,7 @@ class Steps:
         return self._roles.next_at()
 
     def _flush(self, now: float) -> None:
-        """Send the messages of the leader on this machine. Those to this machine itself are handled at once."""
+        """Send the messages of the leader on this peer. Those to this peer itself are handled immediately."""
         while self._roles.leading is not None and (messages := self._roles.leading.take_messages()):
             for slot, message in messages:
                 if slot == self.slot:

@@ -1,4 +1,4 @@
-"""The all-reduces of one machine. The result of a step (`Done`) can arrive before or after its vector."""
+"""The all-reduces of one peer. The result of a step (`Done`) can arrive before or after its vector."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from grapevine.protocols.shared_batches.messages import (
 
 
 class Sums:
-    """running: the step and attempt of each present all-reduce. early: results that wait for a vector, in their order."""
+    """Matches all-reduce results with the leader's `Done` messages.
+
+    Attributes:
+        running: The step and attempt of each current all-reduce.
+        early: Results that wait for a vector, in their order.
+    """
 
     def __init__(self) -> None:
         self.running: set[tuple[int, int]] = set()
         self.early: list[Done] = []
-        self._last: dict[tuple[int, int], Tensor] = {}  # the last sum, by its step and attempt
+        self._last: dict[tuple[int, int], Tensor] = {}  # the last all-reduce, by its step and attempt
 
     def begin(self, close: Close) -> None:
         self.cancel(close.step)
@@ -49,5 +54,5 @@ class Sums:
         return early
 
     def forget(self) -> None:
-        """Use no sum of an earlier leader. The new one can have repeated this step with other gradients."""
+        """Discard the all-reduce results from an earlier leader. The new one can have repeated this step with other gradients."""
         self.running, self.early, self._last = set(), [], {}

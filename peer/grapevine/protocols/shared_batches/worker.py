@@ -1,4 +1,4 @@
-"""The work of a machine in any role: it sends the gradients of its loop to the leader, and carries out the leader's decisions."""
+"""The work of a peer in any role: it sends the gradients of its loop to the leader, and executes the leader's decisions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from grapevine.protocols.shared_batches.rules import MAX_MISSED, Rules
 
 
 class Worker:
-    """Connects the loop with the leader. Its state is in `Loop` and `Replica`. `Steps` describes the events of the host."""
+    """Connects the loop with the leader. Its state is in `Loop` and `Replica`. `Steps` describes the events of the driver."""
 
     def __init__(self, host: Host, rules: Rules, replica: Replica, ending: Ending, roles: Roles) -> None:
         self._host = host
@@ -45,7 +45,7 @@ class Worker:
         self._ending = ending
         self._roles = roles
 
-    # events of the host
+    # events of the driver
 
     def add(self, gradient: Gradient, now: float) -> None:
         replica, roles, ending = self._replica, self._roles, self._ending
@@ -57,7 +57,7 @@ class Worker:
         if replica.copy is not CopyState.NONE:
             replica.load()
         elif replica.kept:
-            if gradient.samples and replica.is_member and not ending.has_ended:  # so that the next parts are smaller
+            if gradient.samples and replica.is_member and not ending.has_ended:  # so that the next shards are smaller
                 roles.send(gradient._replace(vector=None), now)
             self._deliver(replica.kept.popleft(), now)
         elif ending.has_ended:
@@ -69,7 +69,7 @@ class Worker:
 
     def transferred(self, close: Close, vector: Tensor | None, lost: int | None, now: float) -> None:
         if not self._replica.sums.end(close, vector):
-            return  # this sum is being repeated
+            return  # this all-reduce is being repeated
         self._roles.heartbeats.restart(now)
         if self._host.slot in close.weights:
             self._roles.send(Have(close.step, close.attempt, lost), now)
@@ -79,7 +79,7 @@ class Worker:
 
     def copied(self, has_state: bool, now: float) -> bool:
         if self._replica.copy is not CopyState.FETCHING:
-            return False  # this machine has missed more steps since then
+            return False  # this peer has missed more steps since then
         self._roles.heartbeats.restart(now)
         self._replica.end_copy(has_state)
         if not has_state:
@@ -122,13 +122,13 @@ class Worker:
                 self._host.emit(Failed(sentence))
 
     def _has_changed_gradient(self, close: Close) -> bool:
-        """Return whether an all-reduce needs a gradient of this machine to which it has added rows since."""
+        """Return whether an all-reduce needs a gradient of this peer to which it has added samples since."""
         if self._rules.stragglers != "redo" or self._host.slot not in close.owners:
             return False
         return self._loop.gradient is None or self._loop.gradient.about.weight != close.weights[self._host.slot]
 
     def _redo(self, redo: Redo) -> None:
-        """Let the loop compute further rows. An all-reduce of this step has failed, if there was one."""
+        """Let the loop compute additional samples. An all-reduce of this step has failed, if there was one."""
         if self._rules.stragglers != "redo" or not (self._replica.is_member and redo.rows):
             return
         if self._loop.gradient is None or self._loop.gradient.step != redo.step:
@@ -168,7 +168,7 @@ class Worker:
             self._join_if_blocked(now)
         else:
             if self._loop.state is not LoopState.WAITING or replica.kept or sums.running:
-                vector = vector.clone()  # the next sum will use the same memory
+                vector = vector.clone()  # the next all-reduce will use the same memory
             self._accept(done._replace(vector=vector), now)
 
     def _accept(self, done: Done, now: float) -> None:

@@ -1,1 +1,1 @@
-"""The parts of the leader (../leader.py): its machines, the open step, the deadlines and the plan."""
+"""The components of the leader (../leader.py): membership, the open step, deadlines and the sharding plan."""

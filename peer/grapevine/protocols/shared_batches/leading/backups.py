@@ -1,8 +1,11 @@
-"""Lets the other machines compute the rows of a straggler or of a lost machine, like the backup workers of Chen et al. (2016, arXiv
-1604.00981). So every step of a task with common data contains each row of its batch exactly once.
+"""Lets the other peers compute the samples of a straggler or of a lost peer, like the backup workers of Chen et al. (2016, arXiv
+1604.00981).
 
-Each gradient names its rows. If rows are missing at the deadline, the leader divides them among the machines whose gradients have arrived.
-These machines add the rows to their gradients, and send them again. A gradient that comes later with the same rows does not count.
+So every step of a task with common data contains each sample of its batch exactly once.
+
+Each gradient lists its samples. If samples are missing at the deadline, the leader shards them among the peers whose gradients have
+arrived. These peers add the samples to their gradients, and send them again. A gradient that comes later with the same samples does not
+count.
 """
 
 from __future__ import annotations
@@ -14,15 +17,18 @@ from typing import Final
 from grapevine.balancing.shards import divide
 from grapevine.protocols.shared_batches.messages import Gradient, Redo, Rows
 
-#: The time for the further rows grows by this factor with each attempt of a step, so that every step ends.
+#: The time for the additional samples grows by this factor with each attempt of a step, so that every step ends.
 PATIENCE: Final = 2.0
 
 
 class Backups:
-    """The leader's record of the rows that are computed again in one step.
+    """The leader's record of the samples that are computed again in one step.
 
-    claims: the rows that the next gradient of each backup worker will contain. until: the deadline for these gradients.
-    unused: gradients of this step that its all-reduce does not contain. They are needed if all other machines are lost."""
+    Attributes:
+        claims: The samples that the next gradient of each backup worker will contain.
+        until: The deadline for these gradients.
+        unused: Gradients of this step that its all-reduce does not contain. They are needed if all other peers are lost.
+    """
 
     def __init__(self) -> None:
         self.claims: dict[int, Rows] = {}
@@ -31,13 +37,16 @@ class Backups:
         self._patience = 1.0
 
     def forget(self, slot: int) -> None:
-        """Handle a machine that has left, or that joins again."""
+        """Handle a peer that has left, or that joins again."""
         self.claims.pop(slot, None)
         self.unused.pop(slot, None)
 
     def admit(self, slot: int, gradient: Gradient, arrived: Mapping[int, Gradient]) -> Gradient:
-        """Return a gradient as it counts in the step. It has no weight if other machines have some of its rows, or if it has a row twice.
-        This happens if a request crosses a repeated gradient."""
+        """Return a gradient with its effective weight in the step.
+
+        It has no weight if other peers have some of its samples, or if it has a sample twice. This happens if a request crosses a repeated
+        gradient.
+        """
         self.forget(slot)
         others = [*self.claims.values(), *(each.rows for other, each in arrived.items() if other != slot)]
         taken = [span for rows in others for span in rows]
@@ -49,20 +58,23 @@ class Backups:
     def assign(
         self, arrived: Mapping[int, Gradient], speeds: Mapping[int, float], min_samples: int, start_at: float
     ) -> dict[int, Redo]:
-        """Give up on the gradients that have not arrived. Return the request to each machine that computes some of their rows.
+        """Give up on the gradients that have not arrived. Return the request to each peer that computes some of their samples.
 
-        speeds: samples per second, at least of the machines in `arrived`. start_at: the deadline counts from this time."""
+        Args:
+            speeds: Samples per second, at least of the peers in `arrived`.
+            start_at: The deadline counts from this time.
+        """
         further = _divide_missing(arrived, speeds, min_samples)
         self.claims = {slot: (*arrived[slot].rows, *rows) for slot, rows in further.items()}
         self._patience *= PATIENCE
-        # On a GPU, a few rows can take as long as a whole shard.
+        # On a GPU, a few samples can take as long as a whole shard.
         seconds = max([_seconds(further, speeds), *(arrived[slot].seconds for slot in further)])
         self.until = start_at + self._patience * seconds
         return {slot: Redo(arrived[slot].step, rows, bool(arrived[slot].rows)) for slot, rows in further.items()}
 
 
 def backup_seconds(arrived: Mapping[int, Gradient], speeds: Mapping[int, float], min_samples: int) -> float:
-    """Return how long the machines whose gradients have arrived would need for the missing rows."""
+    """Return how long the peers whose gradients have arrived would need for the missing samples."""
     return _seconds(_divide_missing(arrived, speeds, min_samples), speeds)
 
 
@@ -71,8 +83,10 @@ def _seconds(rows_of: Mapping[int, Rows], speeds: Mapping[int, float]) -> float:
 
 
 def _divide_missing(arrived: Mapping[int, Gradient], speeds: Mapping[int, float], min_samples: int) -> dict[int, Rows]:
-    """Return the further rows of each machine that gets some. A gap of fewer than `min_samples` rows stays, because BatchNorm refuses
-    it."""
+    """Return the additional samples of each peer that gets some.
+
+    A gap of fewer than `min_samples` samples is left out, because BatchNorm rejects such a small batch.
+    """
     batch_size = max(gradient.about.batch_size for gradient in arrived.values())
     workers, further = {slot: speeds[slot] for slot in sorted(arrived)}, dict[int, Rows]()
     for start, stop in _gaps((span for gradient in arrived.values() for span in gradient.rows), batch_size):

@@ -12,21 +12,21 @@ from grapevine.protocols.shared_batches.leading.resting import FIRST_STEPS
 from grapevine.protocols.shared_batches.leading.roster import Roster
 from grapevine.protocols.shared_batches.rules import Rules
 
-#: With `wait`, a machine is left out if it has sent nothing for so many seconds.
+#: With `wait`, a peer is left out if it has sent nothing for this many seconds.
 NO_HEARTBEAT_SECONDS: Final = 1.0
-#: A machine may be late by this part of a usual step, and at least by so many seconds. The usual delay of its messages does not count.
+#: A peer may be late by this fraction of a typical step, and at least by this many seconds. The usual delay of its messages does not count.
 GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
-#: In the first steps, the leader waits so many seconds for a late machine.
+#: In the first steps, the leader waits this many seconds for a late peer.
 FIRST_SECONDS: Final = 30.0
-#: A machine that saves its state for another one may be late by so many more seconds. Otherwise each new machine would change the result.
+#: A peer that saves its state for another one may be late by this many more seconds. Otherwise each new peer would change the result.
 SAVE_SECONDS: Final = 5.0
-#: If fewer than half of the gradients have arrived, the step ends after so many seconds, and the others get the parts of the lost machines.
+#: If fewer than half of the gradients have arrived, the step ends after this many seconds, and the others get the shards of the lost peers.
 IDLE_SECONDS: Final = 1.0
 
 
 class Deadlines:
-    """The deadlines of the leader on the machine `slot`. This class changes no state."""
+    """The deadlines of the leader on the peer `slot`. This class changes no state."""
 
     def __init__(self, slot: int, rules: Rules, roster: Roster, history: History, planner: Planner) -> None:
         self._slot = slot
@@ -36,13 +36,13 @@ class Deadlines:
         self._planner = planner
 
     def grace(self) -> float:
-        """Return by how many seconds a machine may be late."""
+        """Return by how many seconds a peer may be late."""
         return max(GRACE * self._history.usual_seconds, MIN_GRACE_SECONDS)
 
     def is_due(self, step: OpenStep, now: float) -> bool:
         """Return whether a step has all its gradients, or must end without the others."""
         roster = self._roster
-        # A step without any samples would be lost, so it also waits for late machines.
+        # A step without any samples would be lost, so it also waits for late peers.
         is_complete = all(slot in step.gradients for slot in (roster.awaited if step.weights else roster.machines))
         deadline = self.of(step)
         return (is_complete and not (roster.holds.until or roster.expected)) or (
@@ -50,7 +50,7 @@ class Deadlines:
         )
 
     def of(self, step: OpenStep) -> float | None:
-        """Return when a step ends without the late machines. None: not known yet."""
+        """Return when a step ends without the late peers. None: not known yet."""
         if not step.gradients or self._roster.expected:
             return None
         missing = [slot for slot in self._roster.awaited if slot not in step.gradients]
@@ -60,7 +60,7 @@ class Deadlines:
         return self._late_at(step, missing, saving)
 
     def _late_at(self, step: OpenStep, missing: list[int], saving: float) -> float:
-        """Return when the missing machines count as stragglers."""
+        """Return when the missing peers count as stragglers."""
         roster, history = self._roster, self._history
         if roster.holds.until:
             return max(roster.holds.until.values())
@@ -68,20 +68,21 @@ class Deadlines:
             return step.backups.until + self.grace() + max(map(roster.speeds.delay, step.backups.claims))
         if (history.origin.step if self._rules.stragglers == "redo" else history.num_steps) < FIRST_STEPS:
             return (step.first_at if step.half_at is None else step.half_at) + FIRST_SECONDS
-        # The straggler's own gradient no longer counts once the others begin with its rows. So they first wait as long as they would need.
+        # The straggler's own gradient no longer counts once the others begin with its samples. So they first wait as long as they would
+        # need.
         backup = 0.0
         if self._rules.stragglers == "redo":
             backup = backup_seconds(step.gradients, roster.speeds.of(roster.machines), self._rules.min_samples)
-        if step.half_at is None:  # the machines with the largest parts may be lost
+        if step.half_at is None:  # the peers with the largest shards may be lost
             return step.first_at + max(IDLE_SECONDS, backup) + saving
-        # A machine that needs as long as planned is not late, even if others have become faster.
+        # A peer that needs as long as planned is not late, even if others have become faster.
         speeds = roster.speeds.of(missing)
         planned = max((self._planner.samples_of(slot) / speeds[slot] for slot in missing), default=0.0)
         due_at = max(step.half_at, step.opened_at + min(planned, history.usual_seconds))
         return due_at + max(self.grace(), backup) + max(map(roster.speeds.delay, missing), default=0.0) + saving
 
     def _silent_at(self, step: OpenStep, missing: list[int], saving: float) -> float | None:
-        """Return when all missing machines count as silent, unless further heartbeats arrive. None: never."""
+        """Return when all missing peers count as silent, unless further heartbeats arrive. None: never."""
         roster, history = self._roster, self._history
         if not step.weights:
             missing = [slot for slot in roster.machines if slot not in step.gradients]

@@ -1,4 +1,4 @@
-"""The steps that a leader has made: the state of the model after them, and their durations."""
+"""The leader's step history: the resulting model state and the step durations."""
 
 from __future__ import annotations
 
@@ -13,14 +13,23 @@ from grapevine.protocols.shared_batches.messages import (
     leader_id,
 )
 
-#: The usual duration of a step is the median of so many steps.
+#: The usual duration of a step is the median of this many steps.
 STEPS_OF_DURATION: Final = 9
 
 
 class History:
-    """origin: the state of the model before the open step. term: the number of this leader; a new one has a greater number.
-    last: the result that led to `origin`, if it is known. last_opened_at: when the last step was opened.
-    is_in_step: as in `Machine`. num_unseen: the steps that the leader's loop has made alone since the last one."""
+    """Tracks the model state and the durations of recent steps.
+
+    Args:
+        origin: The state of the model before the open step.
+        term: The election term, which increases with each new leader.
+
+    Attributes:
+        last: The result that led to `origin`, if it is known.
+        last_opened_at: When the last step was opened.
+        is_in_step: Whether the next gradient belongs to another optimizer of the same training step.
+        num_unseen: The steps that the leader's loop ran alone since the last one.
+    """
 
     def __init__(self, slot: int, term: int, origin: Origin, now: float) -> None:
         self.origin = origin
@@ -37,7 +46,7 @@ class History:
         return median(self.durations or [0.0])
 
     def after(self, num_steps: int) -> Origin:
-        """Return the state after so many further steps."""
+        """Return the state after this many additional steps."""
         return Origin(self.origin.step + num_steps, self.term, self._id)
 
     def begin_term(self, term: int) -> None:

@@ -1,4 +1,4 @@
-"""Holds a step open for a machine that copies the state, if that machine could not catch up after its last copy."""
+"""Holds a step open for a peer that copies the state, if that peer could not catch up after its last copy."""
 
 from __future__ import annotations
 
@@ -9,24 +9,28 @@ from grapevine.protocols.shared_batches.messages import (
     Join,
 )
 
-#: How long a step waits for a machine that copies the state, if that machine could not follow before. On a slow link, it
-#: also waits as long as so many gradients with 8 bits need: weights and two moments of float32, and a reserve.
+#: How long a step waits for a peer that copies the state, if that peer could not follow before. On a slow link, it also waits as long as
+#: this many gradients quantized to int8 need: weights and two moments of float32, and a reserve.
 HOLD_SECONDS: Final = 60.0
 HOLD_GRADIENTS: Final = 24
-#: The limit of this time, because the machine itself names the size of its gradient.
+#: The upper bound of that time, because the peer reports its own gradient size.
 MAX_HOLD_SECONDS: Final = 600.0
 
 
 class Holds:
-    """until: the machines for which the step waits, each with its deadline."""
+    """Tracks the peers that a step waits for while they copy the state.
+
+    Attributes:
+        until: The peers for which the step waits, each with its deadline.
+    """
 
     def __init__(self) -> None:
         self.until: dict[int, float] = {}
-        self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
-        self._next_at: dict[int, float] = {}  # from when on steps may wait for a machine again
+        self._was_held: set[int] = set()  # peers for which steps have waited since their last gradient
+        self._next_at: dict[int, float] = {}  # the earliest time of each peer's next hold
 
     def is_too_soon(self, slot: int, now: float) -> bool:
-        """Return whether a machine needs a hold again so soon that it can't follow the steps."""
+        """Return whether a peer needs a hold again so soon that it can't follow the steps."""
         return now < self._next_at.get(slot, now)
 
     def begin(self, slot: int, join: Join, link_seconds: float, now: float) -> None:
@@ -36,7 +40,11 @@ class Holds:
             self._was_held.add(slot)
 
     def arrived(self, slot: int, opened_at: float, now: float) -> None:
-        """Handle a gradient that is in time. opened_at: of the step."""
+        """Handle a gradient that is in time.
+
+        Args:
+            opened_at: When the step was opened.
+        """
         self._end(slot, opened_at, now)
         self._was_held.discard(slot)
 

@@ -14,14 +14,18 @@ from grapevine.protocols.shared_batches.messages import (
     Gradient,
 )
 
-#: When one machine has the sum of a large model, the others may also be late by as long as the sum has taken, and by so many seconds. This
-#: is about as long as they wait for each other. One whose exchange fails later has to copy the state.
+#: Once one peer has finished an all-reduce, the others get as long again as it took, plus this many seconds. This is about as long as they
+#: wait for each other. One whose exchange fails later has to copy the state.
 HAVE_SECONDS: Final = 0.3
 
 
 class AllReduce:
-    """One attempt to add up large gradients. have: the machines that have the sum. until: the deadline for the others; None before the
-    first report."""
+    """One attempt to all-reduce large gradients.
+
+    Attributes:
+        have: The peers that have the all-reduce result.
+        until: The deadline for the others; None before the first report.
+    """
 
     def __init__(self, close: Close, now: float) -> None:
         self.close = close
@@ -30,7 +34,7 @@ class AllReduce:
         self.until: float | None = None
 
     def add(self, slot: int, grace: float, now: float) -> None:
-        """Record that a machine has the sum."""
+        """Record that a peer has the all-reduce result."""
         if self.until is None:
             self.until = now + max(now - self.began_at, grace, HAVE_SECONDS)
         self.have.add(slot)
@@ -40,15 +44,23 @@ class AllReduce:
 
 
 class OpenStep:
-    """donor: the machine that saves its state for others in this step. first_at: when the first gradient arrived. half_at: when half of
-    the awaited ones had arrived. all_reduce: None while the step collects gradients."""
+    """Collects the gradients of the current step.
+
+    Args:
+        donor: The peer that saves its state for others in this step.
+
+    Attributes:
+        first_at: When the first gradient arrived.
+        half_at: When half of the awaited ones had arrived.
+        all_reduce: None while the step collects gradients.
+    """
 
     def __init__(self, now: float, donor: int | None = None) -> None:
         self.opened_at = self.first_at = now
         self.half_at: float | None = None
         self.donor = donor
         self.gradients: dict[int, Gradient] = {}
-        self.refused: set[int] = set()  # the machines whose gradient had another kind
+        self.refused: set[int] = set()  # the peers whose gradient had another kind
         self.backups = Backups()
         self.all_reduce: AllReduce | None = None
         self._attempt: int | None = None  # of the last all-reduce
@@ -67,8 +79,10 @@ class OpenStep:
         return self.gradients.pop(slot, None)
 
     def dissenters(self, slot: int, gradient: Gradient) -> list[int]:
-        """Return the machines that must leave the step if a new gradient has another kind, for instance because a loop has frozen a
-        layer. The loop that has missed fewer steps is right."""
+        """Return the peers that must leave the step if a new gradient has another kind, for instance because a loop has frozen a layer.
+
+        The loop that has missed fewer steps is right.
+        """
         abouts = [other.about for other in self.gradients.values()]
         if all(gradient.about.kind == other.kind for other in abouts):
             return []
@@ -78,7 +92,7 @@ class OpenStep:
         return all(gradient.about.num_made > other.about.num_made for other in self.gradients.values())
 
     def restore_unused(self) -> None:
-        """Use the gradients that an all-reduce has left out, if all other machines are lost."""
+        """Use the gradients that an all-reduce has left out, if all other peers are lost."""
         if not (self.gradients or self.backups.claims):
             for slot, gradient in list(self.backups.unused.items()):
                 self.gradients[slot] = self.backups.admit(slot, gradient, self.gradients)
@@ -88,7 +102,7 @@ class OpenStep:
             self.half_at = now
 
     def mean(self) -> Tensor | None:
-        """Return the mean gradient. None: there are no samples, or a vector was too large to travel to the leader."""
+        """Return the mean gradient, or None if there are no samples or a vector was too large to send to the leader."""
         weights = self.weights
         vectors = {slot: vector for slot in weights if (vector := self.gradients[slot].vector) is not None}
         if not weights or len(vectors) < len(weights):
@@ -107,7 +121,7 @@ class OpenStep:
         self.all_reduce = None
 
     def total(self) -> Sum:
-        """Return what the machines must know about the sum of the gradients."""
+        """Return the combined metadata of the gradients, which all peers need."""
         gradients = self.gradients
         abouts = [gradient.about for gradient in gradients.values()]
         present = 0

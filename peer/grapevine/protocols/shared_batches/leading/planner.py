@@ -1,4 +1,4 @@
-"""Measures the machines, and plans the next steps: the shard of each machine, the machines that rest, and the format of vectors."""
+"""Measures the peers, and plans the next steps: the shard of each peer, the idle peers, and the format of vectors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,12 @@ from grapevine.protocols.shared_batches.rules import Rules
 
 
 class Planner:
-    """plan: None before the first one. wire: chooses the format of large vectors."""
+    """Balances the load across heterogeneous peers.
+
+    Attributes:
+        plan: The current plan, or None before the first one.
+        wire: Chooses the format of large vectors.
+    """
 
     def __init__(self, rules: Rules, roster: Roster, history: History) -> None:
         self.plan: Plan | None = None
@@ -33,7 +38,11 @@ class Planner:
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
 
     def inherit(self, plan: Plan, links: set[int]) -> None:
-        """Continue with the plan of the former leader. links: the connected machines."""
+        """Continue with the plan of the former leader.
+
+        Args:
+            links: The connected peers.
+        """
         self.plan, resting = plan, self._roster.resting
         resting.too_far.update((far, seconds) for far, seconds in plan.too_far.items() if far in links)
         resting.add(links - plan.parts.keys())
@@ -42,11 +51,11 @@ class Planner:
         self.plan = Plan(divide(dict.fromkeys(sorted(team), 1.0)), 0, (), dict(self._roster.resting.too_far))
 
     def expect(self, slot: int, join: Join) -> None:
-        """Choose the format of the vectors for a machine that takes part."""
+        """Choose the format of the vectors for a peer that participates."""
         self.wire.expect(4 * self._roster.resting.link_seconds(slot, join), join.whole_seconds)
 
     def samples_of(self, slot: int) -> float:
-        """Return how many samples the part of this machine has. It can be less than one."""
+        """Return how many samples the shard of this peer has. It can be less than one."""
         part, last = None if self.plan is None else self.plan.parts.get(slot), self._history.last
         return 0.0 if part is None or last is None else part.size * last.sum.weight
 
@@ -54,7 +63,7 @@ class Planner:
         self._exchanging = self.wire.add(all_reduce.close.size[0], now - all_reduce.began_at, now - step.opened_at)
 
     def measure(self, step: OpenStep, slot: int, gradient: Gradient, now: float, *, is_late: bool) -> None:
-        """Record the speed of a machine, and the delay of its messages."""
+        """Record the speed of a peer, and the delay of its messages."""
         roster, history, number = self._roster, self._history, self._history.origin.step
         opened_at = {number: step.opened_at, number - 1: history.last_opened_at}.get(gradient.step)
         if opened_at is not None:
@@ -64,7 +73,7 @@ class Planner:
         if is_in_step:
             return
         if gradient.samples:
-            if is_late and machine.was_late:  # one late part can be an accident
+            if is_late and machine.was_late:  # one late shard can be an outlier
                 roster.speeds.forget(slot)
             roster.speeds.add(slot, gradient.samples, gradient.seconds)
             machine.was_late = is_late
@@ -77,13 +86,13 @@ class Planner:
             roster.speeds.add_empty(slot)
 
     def next_plan(self, step: OpenStep, now: float) -> Plan | None:
-        """Return a new plan if the parts of the machines must change, otherwise None."""
+        """Return a new plan if the shards of the peers must change, otherwise None."""
         roster, gradients = self._roster, step.gradients
         parts = {} if self.plan is None else self.plan.parts
         present = sorted(
             slot
             for slot, machine in roster.machines.items()
-            if slot in gradients or (machine.missed == 1 and slot in parts)  # one late step can be an accident
+            if slot in gradients or (machine.missed == 1 and slot in parts)  # one late step can be an outlier
         )
         if not present:
             return None
@@ -107,7 +116,7 @@ class Planner:
         return self.plan
 
     def _choose_resting(self, step: OpenStep, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
-        """Return the machines that rest after this step."""
+        """Return the idle peers after this step."""
         roster, history = self._roster, self._history
         exchanging, self._exchanging, count = self._exchanging, 0.0, 1 + history.num_unseen
         ended = EndedStep(history.num_steps, step.gradients, speeds, (now - step.opened_at) / count, count, exchanging)

@@ -1,7 +1,7 @@
-"""Decides for the leader which machines rest, because the steps are faster without them.
+"""Decides which peers stay idle, because steps are faster without them.
 
-A machine is sent away when it joins, if its link is too slow or the steps are too short. It rests later if it is always a straggler, or if
-the measured times show that one machine alone is faster (team.py). From time to time, all machines are measured again.
+A joining peer is made idle if its link is too slow or the steps are too short. An active peer goes idle if it is a persistent straggler, or
+if measurements show that a single peer is faster (team.py). All peers are measured again periodically.
 """
 
 from __future__ import annotations
@@ -15,21 +15,27 @@ from grapevine.protocols.shared_batches.leading.team import USEFUL, Team, fastes
 from grapevine.protocols.shared_batches.messages import Gradient, Join, Message, Plan, Rest, Wake
 from grapevine.protocols.shared_batches.probing import Links
 
-#: The first steps can take much longer than later ones. So many of them say little about the machines.
+#: This many warm-up steps are not representative, because they can take much longer than later ones.
 FIRST_STEPS: Final = 5
-#: A machine delays a step if its empty part takes so many times as long as the parts of the others. It rests after so many in a row.
+#: A peer delays a step if its empty shard takes this many times as long as the shards of the others. It goes idle after this many in a row.
 DELAYS: Final = 1.1
 MAX_DELAYS: Final = 3
-#: It also rests if more of its gradients in a row were late. One that was paused has caught up after fewer.
+#: It also goes idle if more of its gradients in a row were late. One that was paused has caught up after fewer.
 MAX_LATE: Final = 16
-#: A machine is much slower than another one if it has less than this fraction of its speed.
+#: A peer is much slower than another one if it has less than this fraction of its speed.
 SLOW: Final = 0.5
 
 
 class EndedStep(NamedTuple):
-    """A step that has just ended. number: how many the leader has made before. speeds: of the machines that get the next parts.
-    seconds: its duration. repeats: for how many such steps it stands. exchanging: how long the next exchange of a large vector takes; 0:
-    unknown."""
+    """Measurements of the step that just ended.
+
+    Attributes:
+        number: How many steps the leader ran before it.
+        speeds: The throughput of the peers that get the next shards.
+        seconds: Its duration.
+        repeats: How many such steps it represents.
+        exchanging: The expected duration of the next large all-reduce, or 0 if unknown.
+    """
 
     number: int
     gradients: Mapping[int, Gradient]
@@ -40,11 +46,19 @@ class EndedStep(NamedTuple):
 
 
 class RestingMachines:
-    """The machines that rest, from the view of the leader on the machine `slot`.
+    """Tracks the idle peers for the leader on the peer `slot`.
 
-    working: the machines that take part; the leader changes them. send: sends a message to a machine.
-    can_rest: whether machines rest at all. short_seconds: if a step alone is shorter, further processes of a machine rest without an
-    attempt. too_far: as in `Plan`. secondaries: machines that are further processes, whose output nobody sees."""
+    Args:
+        working: The active peers, which the leader updates.
+        send: Sends a message to a peer.
+        can_rest: Whether peers may go idle at all.
+        short_seconds: If an unsharded step is shorter than this, secondary processes go idle without being measured.
+
+    Attributes:
+        too_far: The peers that were made idle on joining, each with the seconds that its link needs for a gradient (0 if the steps are too
+            short).
+        secondaries: The additional processes of a host, whose output is hidden.
+    """
 
     def __init__(
         self,
@@ -66,7 +80,7 @@ class RestingMachines:
         self._team = Team()
         self._first_samples = 0.0  # of the first sharded step
         self._resting: set[int] = set()
-        self._woken: set[int] = set()  # machines that have rested, and join again
+        self._woken: set[int] = set()  # peers that were idle, and join again
         self._num_late: dict[int, int] = {}
         self._num_delays: dict[int, int] = {}
 
@@ -74,13 +88,13 @@ class RestingMachines:
         return slot in self._resting
 
     def add(self, machines: Iterable[int]) -> None:
-        """Handle that these machines are connected. Those that do not take part may rest, and must be woken later."""
+        """Record that these peers are connected. Those that are not active may be idle, and must be woken later."""
         self._resting.update(slot for slot in machines if slot not in self._working)
 
-    # machines come and go
+    # peers come and go
 
     def join(self, slot: int, join: Join) -> None:
-        """Handle a machine that wants to take part."""
+        """Handle a peer that wants to participate."""
         if slot in self._resting:
             self._resting.discard(slot)
             self._woken.add(slot)
@@ -91,7 +105,7 @@ class RestingMachines:
         self.too_far.pop(slot, None)
 
     def admit(self, slot: int) -> bool:
-        """Handle a machine that takes part from now on. Return whether it has rested before."""
+        """Handle a peer that participates from now on. Return whether it was idle before."""
         has_rested, self._num_late[slot], self._num_delays[slot] = slot in self._woken, 0, 0
         self._woken.discard(slot)
         if not has_rested:
@@ -99,29 +113,32 @@ class RestingMachines:
         return has_rested
 
     def measure_anew(self) -> None:
-        """Forget how fast the team was, because a machine takes part no longer, although it does not rest."""
+        """Discard the measured step times, because a peer stopped participating for a reason other than going idle."""
         self._team.reset()
 
     def forget(self, slot: int) -> None:
-        """Handle a machine that was lost or has left."""
+        """Handle a peer that was lost or has left."""
         self._resting.discard(slot)
         self.links.forget(slot)
         self.too_far.pop(slot, None)
         self._team.alone_seconds.pop(slot, None)
 
-    # machines that can't help
+    # peers that can't help
 
     def is_allowed(self, slots: Collection[int]) -> bool:
-        """Return whether these machines may rest. A process whose output somebody sees must continue."""
+        """Return whether these peers may go idle. A process whose output the user sees must continue."""
         return self._can_rest and bool({*self._working} - {*slots} - self.secondaries)
 
     def link_seconds(self, slot: int, join: Join) -> float:
         return self.links.seconds(slot, join.num_elements)
 
     def is_useless(self, slot: int, join: Join, durations: Sequence[float], num_steps: int) -> bool:
-        """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome.
+        """Return whether a peer that joins late would make the steps slower. One that is faster alone than the others is welcome.
 
-        durations: of the last steps. num_steps: how many the leader has made."""
+        Args:
+            durations: The durations of the last steps.
+            num_steps: How many steps the leader ran.
+        """
         if not (self._can_rest and self._working) or slot in self._working:
             return False
         seconds, alone = self.link_seconds(slot, join), self._team.alone_seconds
@@ -133,16 +150,17 @@ class RestingMachines:
         return seconds > step and join.whole_seconds > USEFUL * step
 
     def send_away(self, slot: int, join: Join) -> None:
-        """Let a machine rest that wants to join."""
+        """Make a joining peer idle."""
         self._resting.add(slot)
         self.too_far[slot] = self.link_seconds(slot, join)
         self._send(slot, Rest(Plan({self._slot: WHOLE}, 0, (slot,), {slot: self.too_far[slot]})))
 
     def first_team(self, joins: Mapping[int, Join]) -> dict[int, Join]:
-        """Return the machines that make the first step, and send the others away.
+        """Return the peers that run the first step, and make the others idle.
 
-        Machines rest if their links need longer than a step alone. If one of them is faster than the others together, it trains alone
-        instead, and the result is empty."""
+        Peers go idle if their links need longer than a step alone. If one of them is faster than the others together, it trains alone
+        instead, and the result is empty.
+        """
         team = dict(joins)
         fastest_seconds = min(join.whole_seconds for join in joins.values())
         if not joins[self._slot].is_secondary:
@@ -164,8 +182,10 @@ class RestingMachines:
         return {}
 
     def _is_short(self, join: Join, step_seconds: float) -> bool:
-        """Return whether this is a further process that can't make such steps shorter. One that names no size has batches of its own, which
-        always help."""
+        """Return whether this is a secondary process that can't speed up such short steps.
+
+        A process that reports no gradient size has its own batches, which always help.
+        """
         return join.is_secondary and bool(join.num_elements) and 0 < step_seconds < self._short_seconds
 
     # steps
@@ -175,16 +195,20 @@ class RestingMachines:
         self._num_late[slot] += 1
 
     def count_delays(self, gradients: Mapping[int, Gradient]) -> None:
-        """Handle the gradients that came in time. A script computes a sample even if its part is empty, and that can delay the others."""
+        """Handle the gradients that came in time. A script computes a sample even if its shard is empty, and that can delay the others."""
         usual = max((each.seconds for each in gradients.values() if each.samples), default=None)
         for slot, gradient in gradients.items():
             delays = usual is not None and gradient.seconds > DELAYS * usual
             self._num_late[slot], self._num_delays[slot] = 0, self._num_delays[slot] + 1 if delays else 0
 
     def after_step(self, step: EndedStep, now: float, *, may_change: bool) -> tuple[int, ...]:
-        """Return the machines that rest from now on. Wake all if a larger team is needed. may_change: whether the team may change now.
+        """Return the idle peers from now on. Wake all if more peers are needed.
 
-        If machines have batches of their own, none of them rests, because a step would lose its samples."""
+        If peers have batches of their own, none of them goes idle, because a step would lose its samples.
+
+        Args:
+            may_change: Whether the set of active peers may change now.
+        """
         gradients, speeds = step.gradients, step.speeds
         if any(gradient.about.has_own_batch for gradient in gradients.values()):
             self._wake()
@@ -205,7 +229,7 @@ class RestingMachines:
         if late and self.is_allowed(late):
             return late
         if not all(slot in gradients for slot in self._working):
-            return ()  # this step says nothing about the team
+            return ()  # this step is not representative
         self._team.can_shrink = not self._depends_on_copies(speeds)
         size = self._team.add(len(speeds), num_all, step.seconds, now, step.exchanging, step.repeats)
         if size is None:
@@ -226,7 +250,7 @@ class RestingMachines:
         return max(samples / self._first_samples, 1.0) if self._first_samples else 1.0
 
     def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
-        """Return whether a further process is much faster than all others, also with whole batches. It would have to rest first."""
+        """Return whether a secondary process is much faster than all others, also with whole batches. It would have to go idle first."""
         alone, others = self._team.alone_seconds, speeds.keys() - self.secondaries
         return bool(others) and all(
             speeds[slot] < SLOW * max(speeds.values()) and SLOW * alone.get(slot, 0) > min(alone.values(), default=0)

@@ -1,4 +1,4 @@
-"""The leader's list of machines: those that take part, those that wait for a state, and those that rest."""
+"""The leader's membership list: active peers, peers that wait for a state, and idle peers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from grapevine.protocols.shared_batches.messages import (
 )
 from grapevine.protocols.shared_batches.rules import MAX_MISSED, Rules
 
-#: A machine is refused if it could not join after so many steps, because it has another optimizer.
+#: A peer is refused if it could not join after this many steps, because it has another optimizer.
 MAX_UNMATCHED: Final = 100
 #: An optimizer that has made none of this many steps is probably no longer in use.
 MAX_ALTERNATING: Final = 8
@@ -26,10 +26,18 @@ OTHER_MODEL: Final = "the other peers train a different model; run the same scri
 
 
 class Machine:
-    """What the leader knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
-    samples came too late. samples: how many its part had in the first step that it has missed.
-    heard_at: when its last message arrived."""
+    """The leader's record of one peer.
+
+    Args:
+        is_awaited: Whether a step waits for its gradient.
+
+    Attributes:
+        missed: How many steps it is behind.
+        is_in_step: Its next gradient is that of an additional optimizer, and needs no computation.
+        was_late: Its last gradient with samples came too late.
+        samples: How many its shard had in the first step that it has missed.
+        heard_at: When its last message arrived.
+    """
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
@@ -39,8 +47,13 @@ class Machine:
 
 
 class Roster:
-    """machines: those that take part. pending: those that need the state.
-    expected: those that have made the last step with the former leader, and have not joined this one yet."""
+    """Tracks the cluster's membership for the leader.
+
+    Attributes:
+        machines: The active peers.
+        pending: The peers that need the state.
+        expected: The peers that ran the last step with the previous leader, and have not joined this one yet.
+    """
 
     def __init__(self, slot: int, rules: Rules, send: Callable[[int, Message], object]) -> None:
         self.machines: dict[int, Machine] = {}
@@ -52,7 +65,7 @@ class Roster:
         self.speeds = Speeds()
         self.holds = Holds()
         self._send = send
-        self._unmatched: Counter[int] = Counter()  # after how many steps a machine could not join
+        self._unmatched: Counter[int] = Counter()  # after how many steps a peer could not join
 
     @property
     def awaited(self) -> list[int]:
@@ -60,23 +73,24 @@ class Roster:
 
     @property
     def lacks_state(self) -> bool:
-        """Whether all machines need the present state, so that none can send it."""
+        """Whether all peers need the current state, so that none can send it."""
         return bool(self.pending) and self.machines.keys() <= self.pending.keys()
 
     def goes_on_without(self, slot: int) -> bool:
-        """Return whether the training continues after the script of this machine has ended.
+        """Return whether the training continues after the script of this peer has ended.
 
-        The further processes of a machine neither end the training nor keep it running, because nobody sees their results."""
+        The secondary processes of a host neither end the training nor keep it running, because nobody sees their results.
+        """
         secondaries = self.resting.secondaries
         return slot in secondaries or bool((self.machines.keys() | self.expected) - secondaries - {slot})
 
     def heard(self, slot: int, now: float) -> None:
-        """Record that any message of a machine has arrived."""
+        """Record that any message of a peer has arrived."""
         if slot in self.machines:
             self.machines[slot].heard_at = now
 
     def join(self, slot: int, join: Join) -> None:
-        """Record the request of a machine to take part. It replaces an earlier one."""
+        """Record the request of a peer to participate. It replaces an earlier one."""
         self.pending.pop(slot, None)
         self.expected.discard(slot)
         self.resting.join(slot, join)
@@ -92,7 +106,7 @@ class Roster:
             self.machines[slot].is_awaited = False
 
     def drop(self, slot: int) -> None:
-        """Send no more results to a machine, until it joins again."""
+        """Send no more results to a peer, until it joins again."""
         self.machines.pop(slot, None)
         self._send(slot, Dropped())
 
@@ -110,7 +124,12 @@ class Roster:
             self.resting.measure_anew()
 
     def miss(self, slot: int, samples: float, seconds: float) -> None:
-        """Handle that a step ends without a machine. samples: of its shard. seconds: the duration of the last steps together."""
+        """Called when a step ends without a peer.
+
+        Args:
+            samples: The size of its shard.
+            seconds: The duration of the last steps together.
+        """
         machine = self.machines[slot]
         machine.is_awaited, machine.missed = False, machine.missed + 1
         if machine.missed == 1:
@@ -122,14 +141,16 @@ class Roster:
                 self.speeds.add_unfinished(slot, machine.samples, seconds)
 
     def take_first_team(self) -> dict[int, Join]:
-        """Return the machines that begin the training, and send the other waiting ones away."""
+        """Return the peers that begin the training, and make the other waiting peers idle."""
         joins, self.pending = self.pending, {}
         return self.resting.first_team(joins)
 
     def take_joining(self, kind: str, *, can_skip: bool) -> dict[int, Join]:
-        """Return the machines that can join after a step of this kind, and remove them from those that wait.
+        """Return the peers that can join after a step of this kind, and remove them from those that wait.
 
-        can_skip: whether a script can skip to this step, also from an optimizer that the others have replaced since."""
+        Args:
+            can_skip: Whether a script can skip to this step, also from an optimizer that the others have replaced since.
+        """
         joining = {
             slot: join
             for slot, join in self.pending.items()

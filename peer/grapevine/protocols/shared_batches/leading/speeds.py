@@ -1,4 +1,4 @@
-"""Measures the speed of each machine. It is the median of its last steps, so a single slow step does not count."""
+"""Measures each peer's throughput as the median of its last steps, so that a single slow step has no effect."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ from typing import Final
 from grapevine.balancing.medians import median
 from grapevine.balancing.shards import Part
 
-#: The speed of a machine is the median of so many steps.
+#: The speed of a peer is the median of this many steps.
 STEPS_OF_SPEED: Final = 9
-#: A machine gets samples until it was measured so many times, because its first step can be slow. If it has none after that, it is measured
-#: again after so many steps.
+#: A peer gets samples until it was measured this many times, because its first step can be slow. If it has none after that, it is measured
+#: again after this many steps.
 MIN_MEASURED: Final = 2
 RETRY_STEPS: Final = 200
-#: The lowest and the highest speed that a machine can report, in samples per second.
+#: The lowest and the highest speed that a peer can report, in samples per second.
 RATES: Final = (1e-9, 1e12)
-#: A step waits for messages that always take long, but at most for so many seconds.
+#: A step waits for messages that always take long, but at most for this many seconds.
 MAX_DELAY: Final = 1.0
-#: The parts change if a step would otherwise take so much longer, as a fraction.
+#: The shards are rebalanced if a step would otherwise be slower by this fraction.
 IMBALANCE: Final = 0.05
 
 
 class Speeds:
-    """Measures the speeds of the machines, and the delays of their links."""
+    """Measures the speeds of the peers, and the delays of their links."""
 
     def __init__(self) -> None:
         self._rates: dict[int, deque[float]] = {}
         self._delays: dict[int, deque[float]] = {}
-        self._unfinished: set[int] = set()  # machines that have not finished their last part
+        self._unfinished: set[int] = set()  # peers that have not finished their last shard
         self._num_measured: Counter[int] = Counter()
         self._num_empty: Counter[int] = Counter()  # steps without a sample since the last measurement
 
     def add(self, machine: int, samples: float, seconds: float) -> None:
-        """Record that a machine has computed so many samples in this time."""
+        """Record that a peer has computed this many samples in this time."""
         if self._num_empty.pop(machine, 0) >= RETRY_STEPS:
             self.forget(machine)
         self._num_measured[machine] += 1
@@ -44,47 +44,50 @@ class Speeds:
         rates.append(min(max(max(samples, 0.5) / max(seconds, 1e-6), RATES[0]), RATES[1]))
 
     def add_unfinished(self, machine: int, samples: float, seconds: float) -> None:
-        """Record that a machine has not finished so many samples in this time. The first time, it may only have been paused."""
+        """Record that a peer has not finished this many samples in this time. The first time, it may only have been paused."""
         if machine in self._unfinished:
             self.forget(machine)
             self.add(machine, samples, seconds)
         self._unfinished.add(machine)
 
     def add_empty(self, machine: int) -> None:
-        """Record that a machine has made a step without a sample."""
+        """Record that a peer has made a step without a sample."""
         self._num_empty[machine] += 1
 
     def to_measure(self, machines: Iterable[int]) -> list[int]:
-        """Return those of these machines that may be faster than they seem."""
+        """Return those of these peers that may be faster than they seem."""
         return [i for i in machines if self._num_measured[i] < MIN_MEASURED or self._num_empty[i] >= RETRY_STEPS]
 
     def forget(self, machine: int) -> None:
-        """Handle that the speed of a machine has changed."""
+        """Called when the speed of a peer has changed."""
         self._rates.pop(machine, None)
 
     def leave(self, machine: int) -> None:
-        """Handle that a machine has left. Another one can get its number."""
+        """Called when a peer has left. Another one can get its id."""
         self.forget(machine)
         self._unfinished.discard(machine)
         del self._num_measured[machine], self._num_empty[machine]
 
     def limit(self, machine: int, team: Iterable[int]) -> None:
-        """Handle a machine that has rested. It was not faster than the team, but all steps may have become longer since then."""
+        """Cap the speed estimate of a peer that was idle.
+
+        It was no faster than the active peers, but all steps may have slowed down since.
+        """
         if machine in self._rates and (speeds := self.of(list(team))):
             self._rates[machine] = deque([min(self.of([machine])[machine], max(speeds.values()))], STEPS_OF_SPEED)
 
     def of(self, machines: Iterable[int]) -> dict[int, float]:
-        """Return the speeds of these machines in samples per second. A machine without a measurement gets the mean of the others."""
+        """Return the speeds of these peers in samples per second. A peer without a measurement gets the mean of the others."""
         known = {machine: median(self._rates[machine]) for machine in machines if self._rates.get(machine)}
         usual = sum(known.values()) / len(known) if known else 1.0
         return {machine: known.get(machine, usual) for machine in machines}
 
     def add_delay(self, machine: int, seconds: float) -> None:
-        """Record how long the messages for a step have travelled to a machine and back."""
+        """Record the round-trip time of a step's messages to a peer."""
         self._delays.setdefault(machine, deque(maxlen=STEPS_OF_SPEED)).append(max(seconds, 0.0))
 
     def delay(self, machine: int) -> float:
-        """Return how long the messages for a step usually travel, at most MAX_DELAY."""
+        """Return the typical round-trip time of a step's messages, at most MAX_DELAY."""
         delays = self._delays.get(machine)
         return min(median(delays), MAX_DELAY) if delays else 0.0
 
@@ -92,8 +95,13 @@ class Speeds:
 def imbalance(
     parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float], batch_size: int
 ) -> float:
-    """Return how much longer a step takes with these parts than with the best ones, as a fraction. Infinite: they give samples to other
-    machines. batch_size: 0 if it is unknown. Otherwise whole samples count, because the parts may be made for another size."""
+    """Return how much longer a step takes with these shards than with the best ones, as a fraction.
+
+    Infinite: they give samples to other peers.
+
+    Args:
+        batch_size: 0 if it is unknown. Otherwise whole samples count, because the shards may be made for another size.
+    """
     own, wanted = (
         {i: len(range(batch_size)[part.of(batch_size)]) if batch_size else part.size for i, part in each.items()}
         for each in (parts, best)

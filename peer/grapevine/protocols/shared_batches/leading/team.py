@@ -1,7 +1,7 @@
-"""Decides how many machines make the next steps together.
+"""Decides how many peers run the next steps together.
 
-An all-reduce takes time, so with short steps one machine alone can be faster. `Team` compares the measured duration
-of the common steps with the time that the fastest machine needs for a whole batch.
+An all-reduce takes time, so with short steps one peer alone can be faster. `Team` compares the measured duration of the sharded steps with
+the time that the fastest peer needs for a whole batch.
 """
 
 from __future__ import annotations
@@ -13,44 +13,49 @@ from typing import Final
 from grapevine.balancing.medians import median, median_low
 from grapevine.protocols.shared_batches.leading.speeds import STEPS_OF_SPEED
 
-#: A team of machines is measured for at least so many steps and seconds. A few steps are enough if they take longer than the last number.
+#: A set of active peers is measured for at least this many steps and seconds. A few steps are enough if they take longer than the last
+#: number.
 TEAM_STEPS: Final = 20
 TEAM_SECONDS: Final = 0.5
 FEW_STEPS: Final = 3
 FEW_SECONDS: Final = 5.0
-#: So many steps are enough if each of them is slower than a step of one machine alone.
+#: This many steps are enough if each of them is slower than a step of one peer alone.
 CLEAR_STEPS: Final = 5
-#: The first steps of a team do not count, because a new size of batches is slower at first.
+#: The first steps after the active peers change do not count, because a new batch size is slower at first.
 TEAM_WARM_UP: Final = 3
-#: One machine continues alone if a single exchange takes so many times as long as its whole step alone, and so many seconds at least.
+#: One peer continues alone if a single exchange takes this many times as long as its whole step alone, and this many seconds at least.
 HOPELESS: Final = 2.0
 HOPELESS_SECONDS: Final = 2.0
-#: A machine behind a slow link is useful if its step alone takes at most this fraction of a step of the others.
+#: A peer behind a slow link is useful if its step alone takes at most this fraction of a step of the others.
 USEFUL: Final = 0.7
-#: The machines continue together if they are so many times as fast as the fastest one alone.
+#: The peers keep sharding if they reach this speedup over the fastest one alone.
 GAIN: Final = 1.1
-#: The resting machines return if a step alone takes so many times as long as their common steps did.
+#: The idle peers return if a step alone takes this many times as long as the sharded steps did.
 RETURN_GAIN: Final = 1.25
-#: After so many seconds, all machines take part again, because the conditions may have changed. The pause doubles each time, up to the
-#: limit. The others also get the present state then, unless their links are too slow. The pause is at least so many times as long as
-#: the last attempt has cost.
+#: After this many seconds, all peers participate again, because the conditions may have changed. The pause doubles each time, up to the
+#: limit. The others also get the current state then, unless their links are too slow. The pause is at least this many times as long as the
+#: last attempt has cost.
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
 RETRY_COST: Final = 50.0
-#: If the steps were never measured with them, they return when a step has become so many times as long.
+#: If the steps were never measured with them, they return when a step has become this many times as long.
 LONGER: Final = 3.0
-#: A machine alone reports many steps at once. At most so many of them count.
+#: A peer that trains alone reports many steps in one message. At most this many of them count.
 MAX_COUNT: Final = 1000
-#: To copy the state to one machine that has rested costs about as much as so many exchanges of a large vector.
+#: To copy the state to one peer that was idle costs about as much as this many exchanges of a large vector.
 COPY_COST: Final = 10.0
 
 
 class Team:
-    """Decides whether all machines make the steps, or the fastest one alone.
+    """Decides whether all peers run the steps, or the fastest one alone.
 
-    alone_seconds: how long machines have needed for a step alone. at_most: an upper limit of this time, from the speed with which the
-    fastest machine computes its shards. can_shrink: whether one machine may continue alone. num_prefetched: the largest number of batches
-    that a loader has requested in advance. They keep the shards of the former team, so their steps do not count."""
+    Attributes:
+        alone_seconds: How long peers have needed for a step alone.
+        at_most: An upper limit of this time, from the speed with which the fastest peer computes its shards.
+        can_shrink: Whether one peer may continue alone.
+        num_prefetched: The largest number of batches that a loader has requested in advance. They keep the shards of the previous plan, so
+            their steps do not count.
+    """
 
     def __init__(self) -> None:
         self.alone_seconds: dict[int, float] = {}
@@ -59,20 +64,24 @@ class Team:
         self.num_prefetched = 0
         self._steps: list[tuple[float, float]] = []  # the duration of each, and `at_most`
         self._pause = RETRY_SECONDS
-        self._retry_at: float | None = None  # None: no machine is known to rest
-        self._too_long = math.inf  # with such steps, the resting machines return at once
+        self._retry_at: float | None = None  # None: no peer is known to be idle
+        self._too_long = math.inf  # with such steps, the idle peers return immediately
 
     def is_hopeless(self, exchanging: float) -> bool:
-        """Return whether an all-reduce of so many seconds can't make the steps shorter, no matter how many machines take part."""
+        """Return whether an all-reduce of this many seconds can't make the steps shorter, no matter how many peers participate."""
         return exchanging > max(HOPELESS_SECONDS, HOPELESS * min([self.at_most, *self.alone_seconds.values()]))
 
     def add(
         self, size: int, num_all: int, seconds: float, now: float, exchanging: float = 0.0, count: int = 1
     ) -> int | None:
-        """Record a step of `size` machines. Return 1 or `num_all` if so many machines make the next steps, or None if nothing changes.
+        """Record a step of `size` peers. Return 1 or `num_all` if this many peers run the next steps, or None if nothing changes.
 
-        num_all: the number of machines, including those that rest. seconds: the duration of the step. exchanging: how long the all-reduce
-        of a large vector takes. count: for how many such steps this one stands."""
+        Args:
+            num_all: The number of peers, including those that are idle.
+            seconds: The duration of the step.
+            exchanging: How long the all-reduce of a large vector takes.
+            count: How many such steps this one represents.
+        """
         if self._retry_at is not None:
             self._steps.append((seconds, self.at_most))
             return num_all if self._must_return(size, now >= self._retry_at) else None
@@ -102,7 +111,11 @@ class Team:
         return None
 
     def _must_return(self, size: int, is_due: bool) -> bool:
-        """Return whether the resting machines must take part again. is_due: whether their pause is over."""
+        """Return whether the idle peers must participate again.
+
+        Args:
+            is_due: Whether their pause is over.
+        """
         del self._steps[:-STEPS_OF_SPEED]
         durations = [seconds for seconds, _ in self._steps]
         is_measured = len(durations) == STEPS_OF_SPEED
@@ -115,21 +128,23 @@ class Team:
         return True
 
     def _set_alone(self, seconds: float) -> None:
-        """Correct `alone_seconds`, because the fastest machine needs so long now."""
+        """Update `alone_seconds` from the fastest peer's current step time."""
         fastest = min(self.alone_seconds.values(), default=0.0)
         self.alone_seconds = {
             machine: old * max(seconds, 1e-9) / fastest for machine, old in self.alone_seconds.items()
         }
 
     def reset(self) -> None:
-        """Measure anew. Call this when a machine has joined or left."""
+        """Measure again. Call this when a peer has joined or left."""
         self._steps.clear()
         self._retry_at = None
 
 
 def fastest_of(speeds: Mapping[int, float], secondaries: Collection[int] = ()) -> int:
-    """Return the fastest machine. If several have similar speeds, return the one with the lowest number.
+    """Return the fastest peer. If several have similar speeds, return the one with the lowest id.
 
-    secondaries: further processes of a machine, whose output nobody sees. They rest first."""
+    Args:
+        secondaries: Secondary processes of a host, whose output is hidden. They go idle first.
+    """
     fastest = max(speeds.values())
     return min(speeds, key=lambda machine: (machine in secondaries, -round(8 * speeds[machine] / fastest), machine))

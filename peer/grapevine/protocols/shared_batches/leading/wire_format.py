@@ -1,4 +1,4 @@
-"""Decides whether the all-reduce of a large gradient uses 8 bits for each value."""
+"""Decides whether large gradients are quantized to int8 for the all-reduce."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from grapevine.balancing.links import MIN_ROUNDED, is_bottleneck
 from grapevine.balancing.medians import median
 from grapevine.protocols.shared_batches.probing import SLOW_BYTES
 
-#: The decision is based on so many steps, or on one exchange that takes longer than so many seconds.
+#: The decision is based on this many steps, or on one exchange that takes longer than this many seconds.
 STEPS_OF_WIRE: Final = 3
 WIRE_SECONDS: Final = 2.0
 
 
 class Wire:
-    """Chooses the format in which machines send large vectors. It is `fp32`, or `int8` on slow links.
+    """Chooses the format in which peers send large vectors. It is `fp32`, or `int8` on slow links.
 
-    Rounding takes time too, so `int8` stays only if the exchanges get shorter. has_slow_links: the user has said so, and nothing is
-    measured; None: the user forbids `int8`."""
+    Quantization takes time too, so `int8` stays only if the exchanges get shorter.
+
+    Args:
+        has_slow_links: True if the user declared slow links, so that nothing is measured; None if the user disabled `int8`.
+    """
 
     def __init__(self, *, has_slow_links: bool | None = False) -> None:
         self._name: WireName = "int8" if has_slow_links else "fp32"
@@ -28,19 +31,25 @@ class Wire:
         self._is_decided = has_slow_links is not False
 
     def format(self, num_elements: int) -> WireName:
-        """Return the format of a vector with so many elements."""
+        """Return the format of a vector with this many elements."""
         return self._name if num_elements >= MIN_ROUNDED else "fp32"
 
     def expect(self, seconds: float, step_seconds: float) -> None:
-        """Begin with `int8` if an exchange with `fp32` would take too long. seconds: how long a slow link would need for it."""
+        """Begin with `int8` if an exchange with `fp32` would take too long.
+
+        Args:
+            seconds: How long a slow link would need for it.
+        """
         is_long = seconds > WIRE_SECONDS and is_bottleneck(seconds, step_seconds)
         if self._exact_seconds is None and not self._is_decided and is_long:
             self._name, self._exact_seconds = "int8", seconds
             self._seconds.clear()
 
     def add(self, num_elements: int, seconds: float, step_seconds: float) -> float:
-        """Record how long the machines have exchanged vectors, and how long the whole step has taken. Return how many seconds the next
-        exchange is expected to take."""
+        """Record how long the peers have exchanged vectors, and how long the whole step has taken.
+
+        Return how many seconds the next exchange is expected to take.
+        """
         self._seconds.append((seconds, step_seconds))
         is_measured = len(self._seconds) == STEPS_OF_WIRE or seconds > WIRE_SECONDS
         if self._is_decided or num_elements < MIN_ROUNDED or not is_measured:
