@@ -1,1 +1,1 @@
-"""Starts processes, as torchrun does for DDP: on this machine (local/, tasks/), through ssh (ssh/), and in Slurm (slurm.py)."""
+"""Starts processes, as torchrun does for DDP: on this host (local/, tasks/), through ssh (ssh/), and in Slurm (slurm.py)."""

@@ -33,8 +33,10 @@ def free_address() -> str:
 
 
 def can_listen(address: str) -> bool:
-    """Return whether this machine can listen at an address: it must belong to this machine, and the port must be free. Raise Fatal if the
-    host is unknown."""
+    """Return whether the local host can listen at an address: the address must be its own, and the port must be free.
+
+    Raise Fatal if the host is unknown.
+    """
     try:
         family, own = _look_up(address)[0]
     except OSError as error:
@@ -52,7 +54,7 @@ def can_listen(address: str) -> bool:
 
 
 def is_here(host: str) -> bool:
-    """Return whether a name or an IP address belongs to this machine."""
+    """Return whether a name or an IP address belongs to the local host."""
     try:
         return can_listen(f"{host}:0")
     except Fatal:
@@ -60,8 +62,10 @@ def is_here(host: str) -> bool:
 
 
 def is_used(host: str, port: str) -> bool:
-    """Return whether a process of this machine listens at this address. A test with `bind` would disturb processes that join at the same
-    time."""
+    """Return whether a process of the local host listens at this address.
+
+    A test with `bind` would disturb processes that join at the same time.
+    """
     with suppress(OSError):
         socket.create_connection((host.strip("[]"), int(port)), timeout=1.0).close()
         return True
@@ -71,8 +75,9 @@ def is_used(host: str, port: str) -> bool:
 def address_to_listen_at(address: str) -> str:
     """Return where a peer listens that others reach at `address`.
 
-    Many systems map the name of a machine to a loopback address, but only on this machine. Then others could not reach a peer that listens
-    there, so it listens at all addresses."""
+    Many systems map the name of a host to a loopback address, but only on the local host. Then others could not reach a peer that listens
+    there, so it listens at all addresses.
+    """
     with suppress(OSError):  # the peer reports the error when it tries to listen there
         if not is_local(address) and all(is_loopback(found[0]) for _, found in _look_up(address)):
             return f"0.0.0.0:{address.rpartition(':')[2]}"
@@ -80,10 +85,14 @@ def address_to_listen_at(address: str) -> str:
 
 
 def own_host(address: str, *others: str) -> str:
-    """Return the IP address at which the peer at `address` reaches this machine, without sending data. Raise Fatal if there is no way to
-    it.
+    """Return the IP address at which the peer at `address` reaches the local host, without sending data.
 
-    others: more peers of the run. If the first peer is on this machine, they decide, because they must reach this one too."""
+    Args:
+        others: More peers of the run. If the first peer is on the local host, they decide, because they must reach this one too.
+
+    Raises:
+        Fatal: If there is no route to it.
+    """
     own = _source(address)
     for other in others:
         if not is_loopback(own):
@@ -94,7 +103,7 @@ def own_host(address: str, *others: str) -> str:
 
 
 def _source(address: str) -> str:
-    """Return the IP address from which this machine connects to `address`."""
+    """Return the IP address from which the local host connects to `address`."""
     try:
         family, target = _look_up(address)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -105,21 +114,32 @@ def _source(address: str) -> str:
 
 
 def address_here(listen: str, port: int | str) -> str:
-    """Return the HOST:PORT with which a client on this machine reaches a peer. listen: the HOST:PORT on which the peer listens."""
+    """Return the HOST:PORT with which a client on the local host reaches a peer.
+
+    Args:
+        listen: The HOST:PORT on which the peer listens.
+    """
     host = listen.rpartition(":")[0].strip("[]")
     host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def page_address(listen: str, port: int, keyring: Keyring, page: str | None = None) -> str:
-    """Return the URL of the web page of a peer on this machine. If the page is protected, it contains the token for the browser. page: the
-    URL without a token, if it is not that of the port."""
+    """Return the URL of the web page of a peer on the local host. If the page is protected, it contains the token for the browser.
+
+    Args:
+        page: The URL without a token, if it is not that of the port.
+    """
     url = page or f"http://{address_here(listen, port)}/"
     return url if is_local(listen) else f"{url}?token={keyring.read_tokens()[0]}"
 
 
 def page_port(first: int, number: int) -> int:
-    """Return the port for the page of one of several peers of a command. first: the value of --metrics-port."""
+    """Return the port for the page of one of several peers of a command.
+
+    Args:
+        first: The value of --metrics-port.
+    """
     return first + number if first > 0 else first
 
 

@@ -1,6 +1,7 @@
 """`srun grapevine run SCRIPT`: the addresses, the port and the secret of a cluster come from the step of the Slurm job.
 
-Each task is a machine of its own, because Slurm may bind it to its own cores and GPUs."""
+Each task is a peer of its own, because Slurm may bind it to its own cores and GPUs.
+"""
 
 from __future__ import annotations
 
@@ -37,16 +38,22 @@ BOUND: Final = ("SLURM_GPUS_PER_TASK", "SLURM_NTASKS_PER_GPU")
 INTERACTIVE_STEP: Final = str(0xFFFFFFFA)
 #: The ports of steps. They are below those that Linux gives to outgoing connections.
 PORTS: Final = range(20000, 32000)
-#: The secrets of killed jobs are deleted after so many seconds.
+#: The secrets of killed jobs are deleted after this many seconds.
 KEPT_SECONDS: Final = 30 * 24 * 3600
-#: A network file system may show a new file only after so many seconds.
+#: A network file system may show a new file only after this many seconds.
 VISIBLE_SECONDS: Final = 60.0
 WATCH_SECONDS: Final = 2.0
 
 
 class Step(NamedTuple):
-    """A step of a job, as one of its tasks sees it. number: that of the step. restarts: how often the job was requeued. task: the number
-    of this task. local, num_local: its number on its node, and how many tasks are there."""
+    """A step of a job, as one of its tasks sees it.
+
+    Attributes:
+        number: The step's id.
+        restarts: How often the job was requeued.
+        task: The number of this task.
+        local, num_local: Its number on its node, and how many tasks are there.
+    """
 
     job: int
     number: int
@@ -64,7 +71,7 @@ class Step(NamedTuple):
         return PORTS[(self.job * 7 + self.number * 1009 + self.restarts * 101) % len(PORTS)]
 
     def gpus(self, visible: Gpus) -> tuple[str, ...]:
-        """Return the GPUs of this task. Tasks that see the same ones divide them."""
+        """Return the GPUs of this task. Tasks that see the same ones split them among themselves."""
         if self.has_own_gpus or not visible.names:
             return visible.names
         return visible.names[self.local :: self.num_local] or (visible.names[self.local % len(visible.names)],)

@@ -24,9 +24,9 @@ from grapevine.system.mirror import OUTSIDE, PREFIX, TREE, from_mirror, in_mirro
 
 #: A folder with more entries is a link, and so are all further folders when the copy has `MAX_ENTRIES`.
 MAX_IN_FOLDER, MAX_ENTRIES = 1000, 5000
-#: Each folder on the way to a copied one gets a link for each of its entries, up to so many.
+#: Each folder on the way to a copied one gets a link for each of its entries, up to this many.
 MAX_LINKS: Final = 20_000
-#: The smallest files are copied, up to this sum. The others are links.
+#: The smallest files are copied, up to this total size. The others are links.
 MAX_BYTES: Final = 64 << 20
 #: Only administrators may create links on Windows.
 CAN_COPY: Final = os.name != "nt"
@@ -41,7 +41,13 @@ Version = tuple[int, int]
 
 
 def save_start(words: Sequence[str], archive: Path) -> None:
-    """Write an archive from which private copies can be made. words: the script and its arguments. Raises OSError."""
+    """Write an archive from which private copies can be made.
+
+    Raises OSError.
+
+    Args:
+        words: The script and its arguments.
+    """
     kinds = _select(words) if CAN_COPY else {}
     archive.touch(0o600)  # the folder may contain the secret
     with tarfile.open(archive, "w") as tar:
@@ -136,8 +142,15 @@ def _add(tar: tarfile.TarFile, path: Path, kind: Kind) -> None:
 
 
 class PrivateCopy:
-    """folder: a new one for the files of this process. archive: from `save_start`; None: the process runs in the original folder, and
-    only script/file_access/redirection.py redirects what it writes. Raises OSError."""
+    """A private copy of the working folder for one process.
+
+    Raises OSError.
+
+    Args:
+        folder: A new folder for the files of this process.
+        archive: The archive that `save_start` wrote; None: the process runs in the original folder, and only
+            script/file_access/redirection.py redirects what it writes.
+    """
 
     def __init__(self, folder: Path, archive: Path | None) -> None:
         self.folder = folder
@@ -175,7 +188,13 @@ class PrivateCopy:
     def publish(self, unsaved: Collection[str], *, has_ended: bool) -> None:
         """Write what the process has changed to the original folders. While it runs, a file must not have changed since the last call.
 
-        unsaved: the originals that must stay as they are. It deletes only files that it has written itself. Raises OSError."""
+        It deletes only files that it has written itself.
+
+        Raises OSError.
+
+        Args:
+            unsaved: The originals that must stay as they are.
+        """
         before, self._seen = self._seen, self._versions()
         now = {self._original(path): path for path in self._seen if self._seen[path] != self._start.get(path)}
         for path in sorted(self._published.keys() - self._seen.keys(), reverse=True):

@@ -1,8 +1,8 @@
-"""Selects the machine that writes the results, among those that run the same command in the same folder.
+"""Selects the peer that writes the results, among those that run the same command in the same folder.
 
-The machines queue up with numbered files in a hidden folder, and touch them as heartbeats. That needs neither locks nor equal clocks. The
-first one writes as `python` does. The others run in private copies (private_copy.py). If all machines before it are gone, a machine
-publishes its copy as soon as it has got further than they did. A restarted machine is the last in the queue.
+The peers queue up with numbered files in a hidden folder, and touch them as heartbeats. That needs neither locks nor equal clocks. The
+first one writes as `python` does. The others run in private copies (private_copy.py). If all peers before it are gone, a peer publishes its
+copy as soon as it has progressed further than they did. A restarted peer is the last in the queue.
 """
 
 from __future__ import annotations
@@ -26,17 +26,22 @@ from grapevine.security.keyring import is_loopback
 from grapevine.system.own_process import print_notice
 
 BEAT_SECONDS: Final = 0.5
-#: A machine is gone if its file has not changed for so many seconds.
+#: A peer is gone if its file has not changed for this many seconds.
 SILENT_SECONDS: Final = 10.0
 PUBLISH_SECONDS: Final = 2.0
 ABANDONED_SECONDS: Final = 24 * 3600.0
-#: The name of a queue begins so, and ends with so many digits of a hash of the command.
+#: The prefix of a queue's name, and the number of digits of the command's hash that follow it.
 QUEUE, KEY_DIGITS = ".grapevine-", 12
 
 
 class Ticket(NamedTuple):
-    """The file of a machine. start: the number of the machine that has begun the run, and saved the folder; -1: not yet known.
-    is_complete: it has written all results of a script that has ended normally. system, pid: identify its process."""
+    """The file of a peer.
+
+    Attributes:
+        start: The number of the peer that has begun the run, and saved the folder; -1: not yet known.
+        is_complete: It has written all results of a script that has ended normally.
+        system, pid: Identify its process.
+    """
 
     start: int = -1
     steps: int = 0
@@ -47,8 +52,15 @@ class Ticket(NamedTuple):
 
 
 class SharedFolder:
-    """A place in the queue. address: that of the first machine. words: the script and its arguments. reached: returns how far the script
-    of this machine is. Raises OSError."""
+    """This peer's position in the queue of result writers.
+
+    Raises OSError.
+
+    Args:
+        address: The address of the first peer.
+        words: The script and its arguments.
+        reached: Returns the progress of this peer's script.
+    """
 
     def __init__(self, address: str, words: Sequence[str], reached: Callable[[], Reached]) -> None:
         host = socket.gethostname() if is_loopback(address.rpartition(":")[0]) else ""
@@ -56,13 +68,13 @@ class SharedFolder:
         self._folder = Path.cwd() / f"{QUEUE}{key}"
         self._words, self._reached = words, reached
         self._ticket, self._is_publishing, self._has_failed = Ticket(), False, False
-        # For each machine: the time of its file, when this process first read that time, and whether it has seen a change.
+        # For each peer: the time of its file, when this process first read that time, and whether it has seen a change.
         self._changes: dict[int, tuple[int, float, bool]] = {}
         self._tickets: dict[int, Ticket] = {}
         self._left, self._system = threading.Event(), _system()
         for self._number in count():
             self._folder.mkdir(exist_ok=True)
-            with suppress(FileExistsError, FileNotFoundError):  # the last machine of a run deletes the folder
+            with suppress(FileExistsError, FileNotFoundError):  # the last peer of a run deletes the folder
                 self._path(self._number).touch(exist_ok=False)
                 break
         self._beating = threading.Thread(target=self._beat, name="shared folder", daemon=True)
@@ -78,7 +90,7 @@ class SharedFolder:
         return self._path(self._ticket.start).with_suffix(".tar")
 
     def begin(self, is_stopped: Callable[[], bool]) -> None:
-        """Find the run in this folder, or begin one. This takes `SILENT_SECONDS` if all other computers have just been killed."""
+        """Find the run in this folder, or begin one. This takes `SILENT_SECONDS` if all other hosts have just been killed."""
         while (alive := self._training()) and not is_stopped():
             if starts := [ticket.start for number, ticket in alive.items() if self._changes[number][2]]:
                 self._ticket = Ticket(max(starts))
@@ -98,7 +110,7 @@ class SharedFolder:
         self._ticket = Ticket(self._number)
 
     def follow(self, copy: PrivateCopy, has_ended: threading.Event, is_stopped: Callable[[], bool]) -> None:
-        """Publish a copy whenever that is the job of this machine, until its script has ended."""
+        """Publish a copy whenever that is the job of this peer, until its script has ended."""
         while not has_ended.wait(PUBLISH_SECONDS):
             if not is_stopped() and not self._alive(range(self._number)):
                 self._take_over_if_ahead(has_succeeded=False)
@@ -123,7 +135,7 @@ class SharedFolder:
         return True
 
     def leave(self) -> None:
-        """Leave the queue. The last machine deletes it."""
+        """Leave the queue. The last peer deletes it."""
         self._left.set()
         self._beating.join()
         self._ticket = self._ticket._replace(has_left=True)
@@ -131,7 +143,7 @@ class SharedFolder:
         numbers = [int(path.name) for path in self._folder.glob("*") if path.name.isdecimal()]
         if self._alive(numbers):
             return
-        # A silent machine may only be paused. If it finds no queue, it takes the results as complete.
+        # A silent peer may only be paused. If it finds no queue, it takes the results as complete.
         tickets = [self._tickets.get(number, Ticket()) for number in numbers]
         if all(each.has_left for each in tickets) or any(each.is_complete for each in self._of_this_run(tickets)):
             shutil.rmtree(self._folder, ignore_errors=True)
@@ -147,7 +159,7 @@ class SharedFolder:
         return True
 
     def _take_over_if_ahead(self, *, has_succeeded: bool) -> None:
-        """Begin to publish if the files of this machine are better than those that earlier machines have written."""
+        """Begin to publish if the files of this peer are better than those that earlier peers have written."""
         if self._is_publishing or not self._path(self._number).exists():
             return
         steps, others = self._reached().steps, self._of_this_run([*self._tickets.values()])
@@ -156,7 +168,7 @@ class SharedFolder:
             print_notice("this peer takes over writing the results, because the previous writer did not finish")
 
     def _training(self) -> dict[int, Ticket]:
-        """Return the earlier machines that may still run, without those that only end a complete run."""
+        """Return the earlier peers that may still run, without those that only end a complete run."""
         alive = self._alive(range(self._number))
         complete = {each.start: each.steps for each in self._tickets.values() if each.is_complete}
         return {number: each for number, each in alive.items() if each.steps > complete.get(each.start, -1)}
@@ -165,7 +177,7 @@ class SharedFolder:
         return [each for each in tickets if each.start == self._ticket.start]
 
     def _alive(self, numbers: Sequence[int]) -> dict[int, Ticket]:
-        """Read the files of these machines, and return those of the ones that may still run."""
+        """Read the files of these peers, and return those of the ones that may still run."""
         alive, own = {}, _read(self._path(self._number))
         for number in numbers:
             if own is None or (found := _read(self._path(number))) is None:
@@ -195,14 +207,14 @@ class SharedFolder:
 
 
 def _system() -> str:
-    """Return a name that only processes have which see each other in /proc, or "" without /proc."""
+    """Return an id that is shared only by processes which see each other in /proc, or "" without /proc."""
     with suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip() + os.readlink("/proc/self/ns/pid")
     return ""
 
 
 def _delete_abandoned(own: Path) -> None:
-    """Delete the queues of other commands whose machines were all killed long ago."""
+    """Delete the queues of other commands whose peers were all killed long ago."""
     for folder in own.parent.glob(f"{QUEUE}{'[0-9a-f]' * KEY_DIGITS}"):
         with suppress(OSError):
             if all(each.stat().st_mtime < time.time() - ABANDONED_SECONDS for each in (folder, *folder.iterdir())):
@@ -210,7 +222,7 @@ def _delete_abandoned(own: Path) -> None:
 
 
 def _read(path: Path) -> tuple[int, Ticket | None] | None:
-    """Return the time and the content of a machine's file. NFS shows changes only to a process that opens the file again."""
+    """Return the time and the content of a peer's file. NFS shows changes only to a process that opens the file again."""
     with suppress(OSError), path.open() as file:
         changed_at = os.fstat(file.fileno()).st_mtime_ns
         with suppress(ValueError, TypeError):

@@ -53,8 +53,15 @@ def _journal_folder(request: ClusterRequest, words: Sequence[str]) -> Path | Non
 
 
 class Workplaces:
-    """words: the script and its arguments. folder: the temporary one of the command. copies: for each process its private copy, or None
-    if it writes the results itself."""
+    """Manages the working folders of a command's workers.
+
+    Args:
+        words: The script and its arguments.
+        folder: The command's temporary folder.
+
+    Attributes:
+        copies: For each process its private copy, or None if it writes the results itself.
+    """
 
     def __init__(
         self, request: ClusterRequest, words: Sequence[str], folder: Path, is_stopped: Callable[[], bool]
@@ -68,8 +75,8 @@ class Workplaces:
 
     def prepare(self) -> None:
         """Make the private copies. Call this before any script starts."""
-        if self._request.seed is None:  # other machines may take part
-            with suppress(OSError):  # then no machine can write results to this folder
+        if self._request.seed is None:  # other peers may participate
+            with suppress(OSError):  # then no peer can write results to this folder
                 address = os.environ.get(CLUSTER, self._request.addresses[0])
                 self._shared = SharedFolder(address, self._words, partial(Reached.load, self._folder))
         if (shared := self._shared) is not None:
@@ -97,7 +104,7 @@ class Workplaces:
             self._following.start()
 
     def finish(self, *, has_succeeded: bool) -> bool:
-        """As `SharedFolder.finish`."""
+        """Make sure that the folder has the results after the script has ended. Return False if they could not be written."""
         self._stop_following()
         has_succeeded &= not self._is_stopped()
         if self._shared and not self._shared.finish(self.copies[0], self._is_stopped, has_succeeded=has_succeeded):
@@ -107,7 +114,7 @@ class Workplaces:
         return True
 
     def take_over(self, number: int) -> bool:
-        """Publish the files of a further worker if its run has ended without a site. Return whether they are now the results."""
+        """Publish the files of an additional worker if its run has ended without a site. Return whether they are now the results."""
         copy = self.copies[number]
         if copy is None or not (reached := Reached.load(copy.folder)).missing_sites:
             return False

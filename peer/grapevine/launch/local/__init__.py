@@ -1,1 +1,1 @@
-"""The processes of `grapevine run` on this machine: their program, environment, GPUs and terminals."""
+"""The processes of `grapevine run` on this host: their program, environment, GPUs and terminals."""

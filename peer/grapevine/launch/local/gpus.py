@@ -21,7 +21,7 @@ VARIABLES: Final = {
     "xpu": ("ZE_AFFINITY_MASK",),
     "cuda": ("CUDA_VISIBLE_DEVICES",),
 }
-#: A machine with GPUs has one of these files in DEVICES: of AMD's driver, of Intel's, or of WSL 2.
+#: A host with GPUs has one of these files in DEVICES: of AMD's driver, of Intel's, or of WSL 2.
 DEVICES: Final = Path("/dev")
 DRIVERS: Final = {"hip": ("kfd", "dxg"), "xpu": ("dri", "dxg"), "cuda": ("dxg",)}
 COUNTING: Final = "import torch; print(torch.accelerator.device_count())"
@@ -39,7 +39,7 @@ class Gpus(NamedTuple):
         return {self.variable: self.names[number % len(self.names)]} if self.names and num_workers > 1 else {}
 
     def notice(self, num_workers: int) -> str:
-        """Return what the user may not expect with so many processes. Empty if there is nothing."""
+        """Return a warning about surprising GPU behaviour with this many processes, or ""."""
         count = len(self.names)
         if num_workers > count > 0:
             gpus = "the only GPU" if count == 1 else f"{count} GPUs"

@@ -48,7 +48,12 @@ class PipedInput:
 
 
 def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool, can_restart: bool = False) -> WorkerInputs:
-    """Return the inputs. stack: closes new descriptors. is_shown: whether the user sees the questions of the first worker."""
+    """Return the inputs.
+
+    Args:
+        stack: Closes new descriptors.
+        is_shown: Whether the user sees the prompts of the first worker.
+    """
     nothing: list[int | None] = [None] * (num_workers - 1)
     mode = os.fstat(0).st_mode
     if os.isatty(0):
@@ -84,7 +89,7 @@ def reject_pipes(words: Sequence[str], problem: str = "--local: several processe
 
 
 def mark_input() -> Callable[[], object]:
-    """Return a function that moves the standard input back to its present position. It has no effect on a pipe or a terminal."""
+    """Return a function that moves the standard input back to its current position. It has no effect on a pipe or a terminal."""
     if not stat.S_ISREG(os.fstat(0).st_mode):
         return lambda: None
     return partial(os.lseek, 0, os.lseek(0, 0, os.SEEK_CUR), os.SEEK_SET)

@@ -1,4 +1,4 @@
-"""`grapevine run`: start a script in one or more worker processes on this machine, and connect them to a cluster.
+"""`grapevine run`: start a script in one or more worker processes on this host, and connect them to a cluster.
 
 This process is the daemon of all workers (launch/sessions/loop_daemon.py), and waits until they have ended.
 """
@@ -51,13 +51,14 @@ from grapevine.system.quick_imports import quick_imports
 NUMBER: Final = "{peer}"
 #: How long the peers have to leave the cluster after the scripts have ended.
 LEAVE_SECONDS: Final = 10.0
-#: Further workers are stopped so many seconds after the first one has ended. They may wait for a file that is not in their private copy.
+#: Additional workers are stopped this many seconds after the first one has ended. They may wait for a file that is not in their private
+#: copy.
 LINGER_SECONDS: Final = 30.0
-#: A terminal or Slurm signals all processes. If only this one gets ctrl-C or a warning, it passes the signal on after so many seconds.
+#: A terminal or Slurm signals all processes. If only this one gets ctrl-C or a warning, it passes the signal on after this many seconds.
 SIGNAL_SECONDS: Final = 0.5
 #: How much of the output of a failed process is shown: the number of lines, and of bytes.
 LAST_LINES, LAST_BYTES = 20, 1 << 16
-#: If the first worker fails within so many seconds too, the cause is probably the same.
+#: If the first worker fails within this many seconds too, the cause is probably the same.
 SAME_ERROR_SECONDS: Final = 2.0
 #: The exit codes of a process that ctrl-C has ended.
 INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
@@ -78,7 +79,7 @@ RANKS: Final = (
 )
 #: A warning of Grapevine or of Python, and its text.
 WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
-#: A warning of a further worker is shown after so many seconds, unless the first worker has had it too.
+#: A warning of an additional worker is shown after this many seconds, unless the first worker has had it too.
 SAME_WARNING_SECONDS: Final = 1.0
 RESTART_WITH_LOADING: Final = (
     "starting the script again, to load these batches; --reload-data does that from the beginning"
@@ -90,8 +91,13 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     """Run the workers of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
 
     With private data, a missing site or the failure of any other worker gives `ExitCode.INCOMPLETE`.
-    request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
-    If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
+
+    Args:
+        request: The cluster, and the number of workers.
+        words: The script and its arguments.
+        log_dir: The folder for the output of the workers. If it is None, the terminal shows the output of the first worker, and the last
+            lines of each one that has failed.
+    """
     if request.num_loops > 1:
         reject_pipes(words)
     rewind_input, piped = mark_input(), PipedInput()
@@ -217,7 +223,7 @@ def _after_first(
     events, code = asyncio.get_running_loop(), ended[0].result()
     is_site_lost = _has_crashed(code) and request.has_own_data and Reached.load(files).steps
     if is_site_lost and request.seed is not None and not stopped.is_set():
-        # No other host can write the model, so a further worker must. If the script has a bug, they all fail soon.
+        # No other host can write the model, so an additional worker must. If the script has a bug, they all fail soon.
         events.call_later(SAME_ERROR_SECONDS, announce_survivors)
     else:  # only the first worker writes results, so the others would train for nothing
         events.call_later(0 if code else LINGER_SECONDS, stop, "SIGTERM")
@@ -245,7 +251,11 @@ def _pass_on(workers: Sequence[Worker], sign: signal.Signals) -> None:
 def _start_daemon(
     request: ClusterRequest, listener: ScriptListener, ended: Sequence[asyncio.Future[int]], stopped: asyncio.Event
 ) -> list[asyncio.Task[None]]:
-    """Return a task for each running worker, which connects it to the cluster. ended: their exit codes."""
+    """Return a task for each running worker, which connects it to the cluster.
+
+    Args:
+        ended: Their exit codes.
+    """
     # The scripts load torch at the same time as this process.
     with quick_imports():
         from grapevine.launch.sessions.loop_daemon import make_session
@@ -301,9 +311,10 @@ def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequ
 
 
 def _resources(number: int, num_workers: int) -> Mapping[str, str]:
-    """Return environment variables that give this worker its part of the cores. A single worker may use all.
+    """Return environment variables that give this worker its share of the cores. A single worker may use all.
 
-    A number of threads that the user has set stays."""
+    A number of threads that the user has set stays.
+    """
     if num_workers == 1:
         return {}
     found: dict[str, str] = {}
@@ -316,7 +327,11 @@ def _resources(number: int, num_workers: int) -> Mapping[str, str]:
 
 
 class Warnings:
-    """Shows the warnings that only a further worker has, each once. path: the file with those of the first worker."""
+    """Shows the warnings that only an additional worker has, each once.
+
+    Args:
+        path: The file with those of the first worker.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -344,8 +359,14 @@ class Warnings:
 class Worker:
     """One process that runs the script. Its output goes to the terminal, or is read here.
 
-    words: the command. log: a file for the output. first: the first worker, if this is another one. folder: its current folder, if
-    that is not the usual one. stdin: a descriptor for its input. is_shown: whether the process uses the terminal."""
+    Args:
+        words: The command.
+        log: A file for the output.
+        first: The first worker, if this is another one.
+        folder: Its current folder, if that is not the usual one.
+        stdin: A descriptor for its input.
+        is_shown: Whether the process uses the terminal.
+    """
 
     def __init__(
         self,
@@ -423,7 +444,7 @@ class Worker:
                 self.pass_on(sign)
 
     def pass_on(self, sign: signal.Signals) -> None:
-        """Send a signal that this process has got, unless the script has got it too."""
+        """Send a signal that this process received, unless the script received it too."""
         if self._process.poll() is None and self._receipts.claim(sign):
             self._process.send_signal(sign)
 

@@ -15,7 +15,13 @@ from grapevine.system.own_process import print_notice
 
 
 def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRequest:
-    """Return a request with the seed of the checkpoints, if it has any. words: the script and its arguments. Raises ConfigError."""
+    """Return a request with the seed of the checkpoints, if it has any.
+
+    Raises ConfigError.
+
+    Args:
+        words: The script and its arguments.
+    """
     if request.checkpoint is None:
         return request
     files.check_writable(folder := Path(request.checkpoint))
@@ -50,7 +56,13 @@ def _check_engine(request: ClusterRequest, folder: Path) -> None:
 
 
 def with_site_seed(request: ClusterRequest, words: Sequence[str], first: int) -> ClusterRequest:
-    """Return a request with the file of the site's seed, if it needs one. first: as in `seed_file`. Raises ConfigError."""
+    """Return a request with the file of the site's seed, if it needs one.
+
+    Raises ConfigError.
+
+    Args:
+        first: With Slurm, the number of this host's first process.
+    """
     can_restart = request.checkpoint is not None or request.seed is None
     if not (request.has_own_data and can_restart) or "seed" in request.options:
         return request

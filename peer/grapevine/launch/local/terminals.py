@@ -1,4 +1,4 @@
-"""Gives a further worker of a script a terminal of its own, because scripts ask their terminal for its size."""
+"""Gives an additional worker of a script a terminal of its own, because scripts ask their terminal for its size."""
 
 from __future__ import annotations
 

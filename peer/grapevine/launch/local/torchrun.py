@@ -10,7 +10,9 @@ from grapevine.launch.addresses import free_address
 def torchrun_variables(*, trusts_network: bool = False) -> dict[str, str]:
     """Return the variables for one process. Its group has no other member, so its backend listens only on the loopback interface.
 
-    trusts_network: NCCL must reach other hosts, and selects its interfaces once for all groups."""
+    Args:
+        trusts_network: NCCL must reach other hosts, and selects its interfaces once for all groups.
+    """
     variables = {
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),
         **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"), "1"),

@@ -1,4 +1,4 @@
-"""Brings a late or restarted script through the phases that its run has ended. It skips their steps, with their final models."""
+"""Fast-forwards a late or restarted script through the completed phases of its run, using their final models."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STEPS_BYTES: Final = 4
 
 
 class ModelFile:
-    """Keeps the file of a phase's vector after its deletion. It is mapped only while another machine copies it."""
+    """Keeps the file of a phase's vector after its deletion. It is mapped only while another host copies it."""
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_APPEND)

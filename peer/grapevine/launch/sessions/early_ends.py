@@ -17,7 +17,7 @@ from grapevine.system.own_process import print_notice
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.transport.forwarding.tunnel import route_to
 
-#: After a normal end, the daemon tries so many seconds to reach the first machine, which only listens from its first step on.
+#: After a normal end, the daemon tries this many seconds to reach the first host, which only listens from its first step on.
 REPORT_SECONDS: Final = 8.0
 CAUSE: Final = "check its output; a DataLoader with drop_last has no batch if its data set is too small"
 

@@ -1,6 +1,7 @@
-"""Connects the training loops of this machine to a run of a gossip algorithm. Each one is the trainer of a peer.
+"""Connects the training loops of this host to a run of a gossip algorithm. Each one is the trainer of a peer.
 
-A peer needs the size of its model, so it starts at the first step of its loop. Each later phase, with other parameters, has a new peer."""
+A peer needs the size of its model, so it starts at the first step of its loop. Each later phase, with other parameters, has a new peer.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +39,20 @@ from grapevine.options.request import ClusterRequest
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
 
-#: A loop waits at most so many seconds for the earlier loops of this machine. So each gets the same slot and checkpoints in each run.
+#: A loop waits at most this many seconds for the earlier loops of this host. So each gets the same slot and checkpoints in each run.
 ORDER_SECONDS: Final = 30.0
-#: If the training has not begun after so many seconds, a line says why.
+#: If the training has not begun after this many seconds, Grapevine prints the reason.
 PATIENT_SECONDS: Final = 5.0
 
 
 @dataclass(slots=True)
 class _Loop:
-    """slot, expected: its place in this phase and the number of all peers, if it has trained in the phase before.
+    """The state of one training loop that persists across phases.
 
-    steps: the common steps of the last phase that has ended."""
+    Attributes:
+        slot, expected: Its place in this phase and the number of all peers, if it has trained in the phase before.
+        steps: The common steps of the last phase that has ended.
+    """
 
     number: int
     script: ScriptConnection
@@ -100,7 +104,7 @@ class GossipSession(Session):
         return {"log_level": "error", "partition": "iid", "seed": 0, **self._request.options, **own}
 
     async def _wait_for_turn(self, number: int) -> None:
-        if number:  # the first loop of this machine may have to start the run
+        if number:  # the first loop of this host may have to start the run
             await self._first_listens.wait()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_slot[number - 1].wait(), ORDER_SECONDS)
@@ -118,7 +122,7 @@ class GossipSession(Session):
                 raise left
             if not left.goes_on:
                 return
-            if self._request.seed is None:  # other machines can join
+            if self._request.seed is None:  # other hosts can join
                 file.append_steps(loop.steps)
                 self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
             loop.phase += 1
@@ -140,7 +144,7 @@ class GossipSession(Session):
         return left
 
     async def _train(self, loop: _Loop, model: Model, vector: Tensor, slot: Slot) -> Left | Fatal:
-        """Run the peer of a phase. The result is as in `_serve_phase`."""
+        """Run the peer of a phase, and return how the phase ended."""
         number, script, config = loop.number, loop.script, slot.config
         until = time.monotonic() + config.start_timeout
         if config.checkpoint is not None:

@@ -1,4 +1,4 @@
-"""The place where the training loops of this machine connect to their daemon.
+"""The socket at which the training loops of this host connect to their daemon.
 
 This module imports nothing that takes long, so that `grapevine run` can start the scripts before it loads the rest of the daemon.
 """
@@ -15,13 +15,17 @@ from typing import Final, cast
 from grapevine.channel.connection import receive, send_at_once
 from grapevine.channel.messages import Enter
 
-#: The processes of `--local` share no steps that are shorter than this, because a sum takes a quarter of this time, and each step has a
-#: fixed cost. `--min-peers` makes them try it.
+#: The processes of `--local` do not shard steps shorter than this, because an all-reduce takes a quarter of this time, and each step has a
+#: fixed overhead. `--min-peers` forces them to try.
 MIN_SHARED_SECONDS: Final = 0.01
 
 
 class ScriptListener:
-    """Accepts the connections of the loops, on the loopback interface. variable: what a loop needs to connect (DAEMON)."""
+    """Accepts the connections of the loops, on the loopback interface.
+
+    Attributes:
+        variable: What a loop needs to connect (DAEMON).
+    """
 
     def __init__(self) -> None:
         key = secrets.token_bytes(16)
@@ -41,9 +45,7 @@ class ScriptListener:
             try:
                 connection = self._listener.accept()
                 entered = receive(connection)
-            except (
-                Exception
-            ):  # the listener is closed, or another program of this machine has connected without the key
+            except Exception:  # the listener is closed, or another program of this host has connected without the key
                 continue
             if isinstance(entered, Enter):
                 send_at_once(connection)

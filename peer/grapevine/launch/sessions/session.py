@@ -1,4 +1,4 @@
-"""Connects the training loops of this machine to a cluster in which they share their calls or batches. Each one has a peer."""
+"""Connects the training loops of this host to a cluster that uses the default engine or loader sharding. Each loop has its own peer."""
 
 from __future__ import annotations
 
@@ -42,16 +42,21 @@ from grapevine.system.own_process import print_notice
 
 log = logging.getLogger("grapevine.peer")
 
-#: The options with which the first machine begins a run.
+#: The options with which the first host begins a run.
 NEW_RUN: Final = {"peers": SLOTS, "algorithm": SHARED_BATCH}
-#: How often the daemon checks whether the number of machines has changed, in seconds.
+#: How often the daemon checks whether the number of peers has changed, in seconds.
 COUNT_SECONDS: Final = 0.25
 
 
 class Session:
-    """Connects the loops of this machine to the cluster. `GossipSession` serves them in another way.
+    """Connects the loops of this host to the cluster. `GossipSession` serves them in another way.
 
-    joined: the numbers of the loops that have joined it. stopped: the user has stopped the loops, so their end is no failure."""
+    Args:
+        stopped: The user has stopped the loops, so their end is no failure.
+
+    Attributes:
+        joined: The numbers of the loops that have joined it.
+    """
 
     def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
         self.joined: set[int] = set()
@@ -96,7 +101,7 @@ class Session:
     async def connect(self, number: int, listener: ScriptListener) -> None:
         """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
         try:
-            if number:  # the first loop of this machine may have to start the run
+            if number:  # the first loop of this host may have to start the run
                 await self._first_listens.wait()
             await self.search.run(options_of(self._request, number), partial(self._serve, number, listener))
         except Exception as error:
@@ -180,14 +185,17 @@ class Session:
         return Joined(seed_of(slot.config.run), slot.number, host.num_ready() - 1, address, page, entry=entry)
 
     async def _wait_for_other_loops(self, number: int) -> None:
-        """Keep the first loop in the cluster until the others of this machine have joined. Otherwise they would begin a new one."""
+        """Keep the first loop in the cluster until the others of this host have joined. Otherwise they would begin a new one."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FINAL_SECONDS):
                 for arrived in () if number else self._arrived:
                     await arrived.wait()
 
     def _on_caller(self, slot: Slot, host: BasePeer, address: str, run: str) -> None:
-        """Handle the call of a peer that trains. If the first machine is about to begin a run, it joins that of the caller instead."""
+        """Handle an introduction from a peer that is training.
+
+        If the first host is about to begin a run, it joins that peer's run instead.
+        """
         if slot.begins and host.state == "starting" and self.search.add_hint(address):
             host.request_stop("an earlier run is still training")
         elif (
@@ -203,7 +211,7 @@ class Session:
 
     @asynccontextmanager
     async def _remembering(self, number: int, host: BasePeer) -> AsyncIterator[None]:
-        """Keep the addresses of the peers in a file until the training is complete, if other machines can join."""
+        """Keep the addresses of the peers in a file until the training is complete, if other hosts can join."""
         if number or self._request.seed is not None:
             yield
             return
@@ -231,7 +239,10 @@ class Session:
 
 
 class Sharing:
-    """Makes the protocols with which the loops of this machine share calls or batches. They reach each other without the network."""
+    """Creates the protocols of the default engine and of loader sharding for the loops of this host.
+
+    They reach each other without the network.
+    """
 
     def __init__(self, request: ClusterRequest) -> None:
         self._request = request
@@ -242,7 +253,7 @@ class Sharing:
         self._number = secrets.randbits(52)  # of this host
 
     def expect_one_less(self) -> None:
-        """Begin the first step with one machine less."""
+        """Expect one peer fewer for the first step."""
         self._min_peers -= 1
         for calling in self._callings.values():
             calling.member.leader.options = calling.member.leader.options._replace(min_machines=self._min_peers)
@@ -275,7 +286,7 @@ class Sharing:
 
         options = Options(self._min_peers, not self._request.full_precision)
         has_checkpoints = self._request.checkpoint is not None and not self._request.splits_loader
-        # Further processes keep more in memory, so the store gets the entries of the first one.
+        # Additional processes keep more in memory, so the store gets the entries of the first one.
         replica = Replica(Log(self._store, tail_bytes=2 * TAIL_BYTES if number else TAIL_BYTES))
         member = Member(host.peer, options, host=self._number, is_secondary=number > 0, replica=replica)
         calling = CallDriver(
@@ -292,8 +303,12 @@ class Sharing:
 
 
 def _report_others(host: BasePeer, loop: LoopLink, before: int, peers: Sequence[int] = ()) -> None:
-    """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has.
-    peers: those that were ready at the last call."""
+    """Send the number of other peers to the loop, now and whenever it changes.
+
+    Args:
+        before: The number that the loop has.
+        peers: Those that were ready at the last call.
+    """
     coordination = host.control.coordination
     now = max(host.num_ready() - 1, 0)
     if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count

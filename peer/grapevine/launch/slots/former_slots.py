@@ -1,6 +1,7 @@
-"""Recognise the slots that earlier processes of this machine had in a script's run. A restarted machine takes them again.
+"""Recognise the slots that earlier processes of this host had in a script's run. A restarted host takes them again.
 
-The run has all that this needs, the host name and the address of each peer. So it also works in a container that has lost its files."""
+The run has all that this needs, the host name and the address of each peer. So it also works in a container that has lost its files.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +12,21 @@ from grapevine.wire.gossip_pb2 import Invitation
 
 
 def former_slots(invitation: Invitation, port: str, free: str | None = None) -> list[int]:
-    """Return the slots of ended processes of this machine, the most certain one first. A paused process listens, and keeps its slot.
+    """Return the slots of ended processes of this host, the most certain one first. A paused process listens, and keeps its slot.
 
-    port: that of the run; the first process of a machine has it. free: an address that leads to this machine, where no process listens."""
+    Args:
+        port: The run's port, which the first process of a host uses.
+        free: An address that leads to this host, where no process listens.
+    """
     name, lost = socket.gethostname(), set(invitation.lost_slots)
     addresses = {slot: address.rpartition(":") for slot, address in enumerate(invitation.addresses) if address}
     named = {slot for slot, machine in enumerate(invitation.machines) if machine == name} & addresses.keys()
     hosts = {host for host in {addresses[slot][0] for slot in (named | lost) & addresses.keys()} if is_here(host)}
-    # Machines behind different routers can have the same IP address, so the address alone proves nothing.
+    # Hosts behind different routers can have the same IP address, so the address alone proves nothing.
     here = {slot for slot, (host, _, _) in addresses.items() if host in hosts and slot in named | lost}
     certain = {slot for slot in addresses if invitation.addresses[slot] == free}
     ended = {slot for slot in here if not is_used(addresses[slot][0], addresses[slot][2])}
-    # A machine can restart with another IP address. Its name identifies it, unless a running machine has the same one.
+    # A host can restart with another IP address. Its name identifies it, unless a running host has the same one.
     moved = named - here if named - here <= lost else set()
     return sorted(
         certain | ended | moved,

@@ -1,6 +1,7 @@
-"""The addresses of the peers of a script's run, in a private file of the user. A restarted machine finds its run again with them.
+"""The addresses of the peers of a script's run, in a private file of the user. A restarted host finds its run again with them.
 
-The file is only a hint. If it is missing, damaged or old, a machine still finds the run at the addresses in its command."""
+The file is only a hint. If it is missing, damaged or old, a host still finds the run at the addresses in its command.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +16,27 @@ from typing import Final, NamedTuple
 from grapevine.launch.addresses import check_address
 from grapevine.security.secret import state_folder
 
-#: A run that is killed leaves its file. Only so many of the newest files are kept.
+#: A run that is killed leaves its file. Only this many of the newest files are kept.
 MAX_FILES: Final = 64
 
 
 class KnownPeers(NamedTuple):
-    """run: the name of the run in which the peers had these addresses."""
+    """The stored peer addresses of a run.
+
+    Attributes:
+        run: The name of the run in which the peers had these addresses.
+    """
 
     run: str = ""
     addresses: tuple[str, ...] = ()
 
 
 def recall(first: str) -> KnownPeers:
-    """Return the peers of the last run that this machine has joined. first: the first address of `--join`."""
+    """Return the peers of the last run that this host has joined.
+
+    Args:
+        first: The first address of `--join`.
+    """
     try:
         run, addresses = json.loads(_file(first).read_bytes())
         for address in addresses:
@@ -56,7 +65,7 @@ def remember(first: str, peers: KnownPeers) -> None:
 
 
 def forget(first: str) -> None:
-    """Delete what `remember` has stored, so that the next command does not join machines that are still ending this run."""
+    """Delete what `remember` has stored, so that the next command does not join hosts that are still ending this run."""
     with suppress(OSError):
         _file(first).unlink()
 

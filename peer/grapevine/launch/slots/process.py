@@ -40,7 +40,7 @@ except ImportError:  # on Windows
 P = TypeVar("P", bound=Peer)
 
 #: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
-#: only about 190 neighbours on one machine.
+#: only about 190 neighbours on one host.
 OPEN_FILES: Final = 65_536
 #: How many files a process has open, as measured. FILES: without connections. FILES_OF_A_LINK: more for each neighbour to which a peer is
 #: connected. FILES_OF_A_CHILD: more for each peer that the launcher has started.
@@ -59,8 +59,12 @@ def raise_file_limit() -> None:
 
 
 def check_open_files(links: int, children: int = 0) -> None:
-    """Raise ConfigError if this process or one of its children needs more files than the system lets it open. links: the neighbours of the
-    peer that has the most of them. children: the peers that this process starts."""
+    """Raise ConfigError if this process or one of its children needs more files than the system lets it open.
+
+    Args:
+        links: The neighbours of the peer that has the most of them.
+        children: The peers that this process starts.
+    """
     raise_file_limit()
     if resource is None:
         return
@@ -76,7 +80,11 @@ def check_open_files(links: int, children: int = 0) -> None:
 async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
-    make_peer: gets the arguments of `Peer`. All errors are raised as Fatal."""
+    All errors are raised as Fatal.
+
+    Args:
+        make_peer: Gets the arguments of `Peer`.
+    """
     config, peer = slot.config, slot.number
 
     def make_transport(host: Peer) -> GrpcTransport:
@@ -104,7 +112,10 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]
 
 @asynccontextmanager
 async def open_sharing_peer(slot: Slot, script: LoopLink) -> AsyncIterator[SharingPeer]:
-    """Do the same as `open_peer` for a script that shares its calls or splits its loader. Raises Fatal and ConfigError."""
+    """Open the peer of a script that uses the default engine or loader sharding, and serve its web page and metrics inside a `with` block.
+
+    Raise Fatal or ConfigError.
+    """
     _prepare_process(slot.config)
     spans = open_tracing(slot.config, slot.number)
     try:

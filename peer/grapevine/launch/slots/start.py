@@ -47,26 +47,30 @@ from grapevine.transport.handshake import other_release
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
 
 T = TypeVar("T")
-#: How many seconds the new machine waits for the answer of the peer.
+#: How many seconds the new host waits for the answer of the peer.
 ANSWER_SECONDS = 5.0
-#: How long a script waits for the machine that starts the run, and the pause between two attempts, in seconds.
+#: How long a script waits for the host that starts the run, and the pause between two attempts, in seconds.
 WAIT_SECONDS, RETRY_SECONDS = 600.0, 0.25
-#: If no machine has answered after so many seconds, a line informs the user about possible reasons.
+#: If no host has answered after this many seconds, Grapevine prints possible reasons.
 SILENT_SECONDS: Final = 10.0
-#: The other addresses are asked, all at the same time, if the first one has given no invitation within so many seconds.
+#: The other addresses are asked, all at the same time, if the first one has given no invitation within this many seconds.
 HEAD_START_SECONDS: Final = 0.2
-#: How long the first machine waits before it begins a new run, if a process accepts connections at a known address but does not answer.
+#: How long the first host waits before it begins a new run, if a process accepts connections at a known address but does not answer.
 PAUSED_SECONDS: Final = 30.0
-#: A search takes at most so many addresses from other peers.
+#: A search takes at most this many addresses from other peers.
 MAX_HINTS: Final = 256
 
 
 class Slot(NamedTuple):
     """The place of a peer in a run, and everything that is needed to start this peer.
 
-    number: the id of the peer. keyring: the keys for the connections to the others. addresses: the known addresses of the peers, by id.
-    begins: whether the peer may begin the training together with others; otherwise it waits for peers that already train.
-    forwarders: the addresses from the command at which the peer registers, so that others can reach it."""
+    Attributes:
+        number: The id of the peer.
+        keyring: The keys for the connections to the others.
+        addresses: The known addresses of the peers, by id.
+        begins: Whether the peer may begin the training together with others; otherwise it waits for peers that already train.
+        forwarders: The addresses from the command at which the peer registers, so that others can reach it.
+    """
 
     number: int
     config: Config
@@ -76,7 +80,11 @@ class Slot(NamedTuple):
     forwarders: Sequence[str] = ()
 
     def address(self, bound: str) -> str:
-        """Return the address at which others reach the peer. bound: where it listens. If its address has port 0, it uses any free port."""
+        """Return the address at which others reach the peer.
+
+        Args:
+            bound: Where it listens. If its address has port 0, it uses any free port.
+        """
         host, _, port = self.addresses.get(self.number, bound).rpartition(":")
         return f"{host}:{bound.rpartition(':')[2] if port == '0' else port}"
 
@@ -116,7 +124,7 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
         "target_loss": None,
         "report": None,
     }
-    # A peer has all options set, so a machine that joins it gets the same defaults.
+    # A peer has all options set, so a host that joins it gets the same defaults.
     return Slot(peer, Config.model_validate_json(config.model_copy(update=own).model_dump_json()), keyring, {})
 
 
@@ -124,14 +132,18 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
 class SlotSearch:
     """Finds slots in a run for the peers of this process.
 
-    addresses: those of peers of the run. chosen: the secret or certificates that the user has set. notify: shows a sentence to the user.
-    on_taken: called if another machine has taken a slot first.
-
-    new_run: only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none answers,
-    it begins a new run if the first address belongs to this machine, and otherwise waits. So only one machine can begin a run.
-    If the first address is that of a standalone forwarder, the forwarder chooses that machine.
-    announce: the public address of this machine; with `listen`, the first address by default. listen: where its connections arrive.
-    name: the one that the run must have."""
+    Attributes:
+        addresses: The addresses of peers of the run.
+        chosen: The secret or certificates that the user has set.
+        notify: Shows a message to the user.
+        on_taken: Called if another host has taken a slot first.
+        new_run: Only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none
+            answers, it begins a new run if the first address belongs to this host, and otherwise waits. So only one host can begin a run.
+            If the first address is that of a standalone forwarder, the forwarder chooses that host.
+        announce: The public address of this host; with `listen`, the first address by default.
+        listen: Where its connections arrive.
+        name: The required name of the run.
+    """
 
     addresses: Sequence[str]
     chosen: Keyring | None
@@ -148,8 +160,13 @@ class SlotSearch:
     _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
-        """Call `run_peer` with a slot, and with another one if the peer can't keep it. own: the options of this machine. Raise Fatal or
-        ConfigError."""
+        """Call `run_peer` with a slot, and with another one if the peer can't keep it.
+
+        Raise Fatal or ConfigError.
+
+        Args:
+            own: The options of this host.
+        """
         if self.announce is not None and ("/" in self.announce or self.announce.startswith(("0.0.0.0:", "[::]:"))):
             raise ConfigError(f"--announce: other hosts can't connect to {self.announce}; write the public HOST:PORT")
         until = time.monotonic() + WAIT_SECONDS
@@ -202,11 +219,11 @@ class SlotSearch:
 
     @property
     def _first_listen(self) -> str | None:
-        """Where the connections to the first address arrive, if a router passes them on to this machine."""
+        """Where the connections to the first address arrive, if a router forwards them to this host."""
         return self._public_listen if self.announce in (None, self.addresses[0]) else None
 
     async def is_first(self) -> bool:
-        """Return whether this machine would begin the run."""
+        """Return whether this host would begin the run."""
         here = await asyncio.to_thread(lambda: self._first_listen or address_to_listen_at(self.addresses[0]))
         return await self._is_free(here)
 
@@ -217,7 +234,11 @@ class SlotSearch:
         return is_new
 
     async def find(self, own: Mapping[str, object]) -> Slot:
-        """Return a slot that this process has not tried. own: the options of this machine."""
+        """Return a slot that this process has not tried.
+
+        Args:
+            own: The options of this host.
+        """
         first = self.addresses[0]
         if self.new_run is None:
             return take_slot(first, await request_invitation(first, keyrings_for(first, self.chosen)), self._tried, own)
@@ -226,7 +247,7 @@ class SlotSearch:
         began, has_advised = time.monotonic(), False
         while True:
             here = await asyncio.to_thread(lambda: self._first_listen or address_to_listen_at(first))
-            # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
+            # If a router forwards connections to this host, the host itself may not be able to use the address of the router.
             near = [address_here(here, here.rpartition(":")[2])] if self._first_listen else []
             is_own = await self._is_free(here)
             found = await (self._ask_as_first(here) if is_own else self._ask_all([*near, *self.addresses]))
@@ -260,12 +281,12 @@ class SlotSearch:
         return Slot(number, config, keyring, {number: address})
 
     async def _ask_as_first(self, here: str) -> _Found | _NotFound:
-        """Search a run that has outlived an earlier process of this machine. Its peers may only be able to dial out, so wait for them."""
+        """Search a run that has outlived an earlier process of this host. Its peers may only be able to dial out, so wait for them."""
         first = self.addresses[0]
         found = await self._ask_all(self.addresses if self.listen and not self.announce else self.addresses[1:])
         if isinstance(found, _Found) or found.forwarder or all(each == first or is_local(each) for each in self._hints):
             return found
-        with suppress(OSError):  # another process of this machine has taken the port meanwhile
+        with suppress(OSError):  # another process of this host has taken the port meanwhile
             credentials = keyrings_for(first, self.chosen)[0].credentials()
             async with serve_forwarder(here, credentials, wait_seconds=math.inf) as forwarder:
                 await forwarder.wait_for_peers(time.monotonic() + RETURN_SECONDS)
@@ -305,7 +326,11 @@ class SlotSearch:
         return best._replace(forwarder=next((each.forwarder for each in reasons if each.forwarder), None))
 
     async def _ask(self, address: str, delay: float, *, is_hint: bool) -> _Found | _NotFound:
-        """Request an invitation after a delay. is_hint: the user has not given the address, so anything may be there by now."""
+        """Request an invitation after a delay.
+
+        Args:
+            is_hint: The user has not given the address, so anything may be there by now.
+        """
         await asyncio.sleep(delay)
         began = time.monotonic()
         try:
@@ -344,9 +369,12 @@ class _Found(NamedTuple):
 
 
 class _NotFound(NamedTuple):
-    """Why an address gave no invitation. patience: a run may still live there, so no new one begins for so many seconds of the search.
+    """Why an address gave no invitation.
 
-    forwarder: if a standalone forwarder without peers has the first address, the keyring that it has accepted."""
+    Attributes:
+        patience: A run may still live there, so no new one begins for this many seconds of the search.
+        forwarder: If a standalone forwarder without peers has the first address, the keyring that it has accepted.
+    """
 
     sentence: str
     patience: float = 0.0
@@ -354,7 +382,12 @@ class _NotFound(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a script joins. first: the first address of `--join`. listen: where it listens to have this address; None if it can't."""
+    """Where a script joins.
+
+    Attributes:
+        first: The first address of `--join`.
+        listen: Where it listens to have this address; None if it can't.
+    """
 
     first: str
     listen: str | None = None
@@ -374,7 +407,7 @@ def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:
 
 
 def _advice(first: str) -> str:
-    """Return what the user can do if no machine answers at the first address, as sentences."""
+    """Return what the user can do if no host answers at the first address."""
     host, _, port = first.rpartition(":")
     if is_here(host):
         problem = f"Another program on this host uses port {port}, so choose another port"
@@ -387,7 +420,11 @@ def _advice(first: str) -> str:
 
 
 class InvitationAnswer(NamedTuple):
-    """The answer of a peer to the request for an invitation. keyring: the secret or certificates that the peer accepted."""
+    """The answer of a peer to the request for an invitation.
+
+    Attributes:
+        keyring: The secret or certificates that the peer accepted.
+    """
 
     keyring: Keyring
     status: StatusReply
@@ -400,7 +437,7 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Invit
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         try:
-            # Machines that are switched off must not delay the search for long.
+            # Hosts that are switched off must not delay the search for long.
             client, status = await connect(address, [keyring], ANSWER_SECONDS, connect_seconds=CONNECT_SECONDS)
             try:
                 return InvitationAnswer(keyring, status, await client.invitation(ANSWER_SECONDS))
@@ -414,12 +451,19 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Invit
 def take_slot(
     address: str, answer: InvitationAnswer, tried: set[int], own: Mapping[str, object], place: Place | None = None
 ) -> Slot:
-    """Return a slot in the run of the peer at this address, and add it to `tried`. Raise Fatal if there is none.
+    """Return a slot in the run of the peer at this address, and add it to `tried`.
 
-    answer: what this peer has answered. tried: the slots that this machine has or could not get. own: the options that the user has set for
-    this machine. place: only for a script. It takes the slot and the port of an earlier process of this machine, so of two processes that
-    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough.
-    After a restart of all machines, it takes a slot for which it has checkpoints."""
+    Args:
+        answer: What this peer has answered.
+        tried: The slots that this host has or could not get.
+        own: The options that the user has set for this host.
+        place: Only for a script. It takes the slot and the port of an earlier process of this host, so of two processes that restart
+            together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough. After a
+            restart of all hosts, it takes a slot for which it has checkpoints.
+
+    Raises:
+        Fatal: If there is none.
+    """
     if other := other_release(answer.invitation.release):
         raise Fatal(ExitCode.REFUSED, f"the peer at {address} {other}")
     is_script = place is not None
@@ -456,8 +500,7 @@ def take_slot(
             wanted = (addresses[number] if number in former else place.first).rpartition(":")[2]
             port = wanted if not is_used(host, wanted) and can_listen(f"{host}:{wanted}") else port
         listen = addresses[number] = f"{host}:{port}"
-    # Take only the options of the run from the other peer, and not those of its machine. It must not decide which files this process
-    # writes.
+    # Take only the options of the run from the other peer, and not those of its host. It must not decide which files this process writes.
     of_run = options_of_run(json.loads(answer.invitation.options))
     if is_script:
         _check_alike(address, validated(of_run), own)
@@ -493,7 +536,7 @@ def _first_slot(keyring: Keyring, num_peers: int) -> int:
 
 
 def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:
-    """Return the first former or empty slot that this machine has not tried. With certificates, it can only take the one that they name."""
+    """Return the first former or empty slot that this host has not tried. With certificates, it can only take the one that they name."""
     empty = [slot for slot in dict.fromkeys((*former, *answer.invitation.empty_slots)) if slot not in tried]
     if not empty:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
@@ -508,6 +551,6 @@ def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: 
 
 
 def no_slot(address: str, answer: InvitationAnswer) -> str:
-    """Return the error message for a run that a new machine can't join, because all its slots are taken."""
+    """Return the error message for a run that a new host can't join, because all its slots are taken."""
     hint = f"a new peer can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
     return f"all {answer.status.num_peers} slots of the run at {address} are taken; {hint}"

@@ -59,8 +59,14 @@ END_SECONDS: Final = 5.0
 
 
 class Workplace:
-    """The temporary folders of an agent. root: has the copy, at the same paths as on the launcher's machine. temporary: TMPDIR of the
-    scripts. Raises OSError."""
+    """The temporary folders of an agent.
+
+    Raises OSError.
+
+    Attributes:
+        root: Has the copy, at the same paths as on the launcher's host.
+        temporary: TMPDIR of the scripts.
+    """
 
     def __init__(self) -> None:
         # /tmp is often in memory, and too small for data and results.
@@ -97,7 +103,11 @@ def _new_folder(parent: Path) -> Path:
 
 
 class Agent:
-    """heard_at: when the last message arrived."""
+    """Serves the launcher's requests on one host.
+
+    Attributes:
+        heard_at: When the last message arrived.
+    """
 
     def __init__(self, place: Workplace, output: IO[bytes]) -> None:
         self.heard_at = time.monotonic()
@@ -290,7 +300,7 @@ class Agent:
     def _forward(self, stream: int, pipe: IO[bytes]) -> None:
         root = os.fsencode(self._place.root)
         while data := os.read(pipe.fileno(), PART_BYTES):
-            self._send(Output(stream), data.replace(root + b"/", b"/"))  # the user sees the paths of their own machine
+            self._send(Output(stream), data.replace(root + b"/", b"/"))  # the user sees the paths of their own host
 
 
 def main() -> None:

@@ -24,13 +24,26 @@ LAST_LINES, LAST_BYTES = 20, 1 << 14
 
 
 class Attempt:
-    """begins: whether it may begin the run. peer: its number in the cluster, after it has joined. was_behind: whether it has
-    fast-forwarded. differs: whether it has left the cluster to train alone. unsaved: its notices about files that it has not written.
-    is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer. steps: as in `Ping`.
-    is_early: whether its script has ended normally while the training goes on. lacks_mean: whether it has ended without the mean
-    model of gossip. is_stopped: whether it has ended normally after a signal, as Lightning does. is_silent: whether its agent has
-    stopped answering. page: the notice with the address of its web page. lacks_site: whether its script has succeeded in a run that
-    ended without one of its sites."""
+    """Tracks one start of the script on a host.
+
+    Args:
+        begins: Whether it may begin the run.
+
+    Attributes:
+        peer: Its number in the cluster, after it has joined.
+        was_behind: Whether it has fast-forwarded.
+        differs: Whether it has left the cluster to train alone.
+        unsaved: Its notices about files that it has not written.
+        is_idle: Whether its script has ended without a step.
+        is_dropped: Whether its output and files are ignored.
+        steps: How many optimizer steps its script has run or skipped.
+        is_early: Whether its script has ended normally while the training goes on.
+        lacks_mean: Whether it has ended without the mean model of gossip.
+        is_stopped: Whether it has ended normally after a signal, as Lightning does.
+        is_silent: Whether its agent has stopped answering.
+        page: The notice with the address of its web page.
+        lacks_site: Whether its script has succeeded in a run that ended without one of its sites.
+    """
 
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
         self.name, self.connection, self.ready, self.begins = name, connection, ready, begins

@@ -28,11 +28,11 @@ OPTIONS: Final = (
 )
 #: How long an agent has to start, and to end.
 START_SECONDS, END_SECONDS = 90.0, 20.0
-#: A request fails if the agent sends no answer, progress or part of a file for so many seconds, as when its disk hangs.
+#: A request fails if the agent sends no answer, progress or part of a file for this many seconds, as when its disk hangs.
 ANSWER_SECONDS: Final = 600.0
-#: Errors of ssh that another attempt does not cure.
+#: Errors of ssh that another attempt does not fix.
 REFUSED: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
-#: Lines of ssh that follow the cause of a failure, above all with a jump host or a ProxyCommand, and lines that are no error.
+#: Lines of ssh that follow the cause of a failure, especially with a jump host or a ProxyCommand, and lines that are no error.
 NO_CAUSE: Final = re.compile(
     r".*UNKNOWN port 65535|(kex|ssh)_exchange_identification|stdio forwarding failed|Disconnected from|Killed by signal|"
     r"Warning: Permanently added|debug\d:|Transferred:|Bytes per second|Authenticated to|\s*$"
@@ -44,7 +44,7 @@ class Lost(Exception):
 
 
 class Unusable(Exception):
-    """The user must change something before the host can take part. The message is the reason and the cure."""
+    """The user must change something before the host can participate. The message is the reason and the fix."""
 
 
 def cause_in(errors: str) -> str:
@@ -60,8 +60,14 @@ def cause_in(errors: str) -> str:
 
 
 class Connection:
-    """on_event: called with each Output, Ended, Ping and Progress. on_part: with each Part. closed: done when the connection has ended,
-    with the reason. heard_at: when the last bytes arrived."""
+    """Sends requests to a host over ssh, and dispatches its replies and events.
+
+    Attributes:
+        on_event: Called with each Output, Ended, Ping and Progress.
+        on_part: Called with each Part.
+        closed: Done when the connection has ended, with the reason.
+        heard_at: When the last bytes arrived.
+    """
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None

@@ -24,11 +24,19 @@ BUILT: Final = re.compile(r".*\.so|_*version_*\.py|.*_pb2(_grpc)?\.py")
 
 
 class Copy:
-    """The files for the hosts. They are read now, so that a host which starts again gets the same script. Only those of `--copy` stay on
-    the disk. Raises ConfigError.
+    """The files for the hosts.
 
-    folders: the current folder and that of the script. scripts: files to include in any case. named: the paths of `--copy`. left_out:
-    folders to skip. stamps: the size and the time of each file."""
+    They are read now, so that a host which starts again gets the same script. Only those of `--copy` stay on the disk. Raises ConfigError.
+
+    Args:
+        folders: The current folder and that of the script.
+        scripts: Files to include in any case.
+        named: The paths of `--copy`.
+        left_out: The folders to skip.
+
+    Attributes:
+        stamps: The size and the time of each file.
+    """
 
     def __init__(
         self, folders: Sequence[Path], scripts: Sequence[Path], named: Sequence[Path], left_out: Collection[Path]
@@ -55,7 +63,7 @@ class Copy:
         self.stamps = {path: [status.st_size, status.st_mtime_ns] for path, status in statuses.items()}
 
     def parts(self) -> Iterator[tuple[Part, bytes]]:
-        """Raise OSError."""
+        """Yield the Parts of all files. Raise OSError."""
         yield from self._read
         for path in self._named:
             yield from parts(str(path), path)
@@ -102,7 +110,9 @@ def _walk(
 def _ignored(folder: Path, rules: Sequence[Path] = ()) -> set[Path]:
     """Return what git ignores in a folder. Without a repository, or in a folder that is ignored itself, its own .gitignore counts.
 
-    rules: further files with patterns, if they exist."""
+    Args:
+        rules: Additional files with patterns, if they exist.
+    """
 
     def git(*words: str) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(["git", *words], cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, check=False)

@@ -24,7 +24,12 @@ SSH_PORT, LOWEST_PORT = 22, 200
 
 
 class Host(NamedTuple):
-    """name: a destination of ssh. slots: the number of its processes; None: one for each GPU."""
+    """One entry of `--hosts` or `--hostfile`.
+
+    Attributes:
+        name: A destination of ssh.
+        slots: The number of its processes; None: one for each GPU.
+    """
 
     name: str
     slots: int | None = None
@@ -61,7 +66,7 @@ def _parse(lines: Iterable[str], source: str) -> list[Host]:
 
 
 def _host(entry: str) -> Host:
-    """Raise ValueError."""
+    """Parse one host entry. Raise ValueError if it is invalid."""
     word, slots, *_ = SLOTS.split(entry)
     found = HOST.fullmatch(word)
     if found is None or (re.search(r"[:\[]", found["name"]) and not _is_address(found["name"].strip("[]"))):

@@ -29,8 +29,16 @@ KEY_FILE: Final = "hosts.key"
 
 @dataclass
 class Job:
-    """script: its path, or else None. words: the options that each host gets, the script and its arguments. named: the paths of `--copy`.
-    variables: for the environment of the script. options: those of the run. install: for `--install`. All paths are absolute."""
+    """Describes what the hosts run. All paths are absolute.
+
+    Attributes:
+        script: The script's path, or None.
+        words: The options that each host gets, the script and its arguments.
+        named: The paths of `--copy`.
+        variables: For the environment of the script.
+        options: The run's options.
+        install: For `--install`.
+    """
 
     hosts: Sequence[Host]
     script: Path | None
@@ -48,7 +56,10 @@ class Job:
     def count_peers(self, present: int, absent: int) -> int | None:
         """Return the value of `--peers` for all starts of all hosts, or None if the run has no fixed size. Raise ConfigError.
 
-        present: the number of processes that start now. absent: that of the hosts which may come later."""
+        Args:
+            present: The number of processes that start now.
+            absent: The number of processes on hosts that may come later.
+        """
         if not self.options.is_gossip:
             if present > SLOTS:
                 raise ConfigError(
@@ -61,7 +72,7 @@ class Job:
         return peers
 
     def size_words(self, peers: int | None, present: int, *, is_late: bool) -> list[str]:
-        """Return the options that tell a host the size of the run. A script that splits its loader waits for all present processes."""
+        """Return the options that tell a host the size of the run. A script with loader sharding waits for all present processes."""
         waits = self.options.splits_loader and "min_peers" not in self.options.given and not is_late
         return [f"--peers={peers}"] * (peers is not None) + [f"--min-peers={present}"] * (waits and present != peers)
 
@@ -84,7 +95,7 @@ class Job:
 
     @cached_property
     def copy(self) -> Copy:
-        """Raises ConfigError."""
+        """The files to send to the hosts. Raise ConfigError."""
         left_out = {path for path in (self.checkpoints, self.log_dir) if path}
         if self.install is not None:  # only the installer needs the wheels
             left_out |= {Path(os.path.abspath(each)) for each in self.install.files.values() if isinstance(each, Path)}
@@ -92,7 +103,7 @@ class Job:
 
     @cached_property
     def key(self) -> str:
-        """Raises ConfigError."""
+        """The key that names the checkpoint folders on the hosts. Raise ConfigError."""
         if self.checkpoints is None:
             return ""
         try:
@@ -104,7 +115,7 @@ class Job:
             raise ConfigError(f"--checkpoint: can't write {error.filename}: {error.strerror}") from None
 
     async def set_up(self, host: Host, connection: Connection) -> Ready:
-        """Raise Lost or Unusable."""
+        """Send `Setup` to a host, and return its answer. Raise Lost or Unusable."""
         # Hosts that share their home folder need different folders in it.
         key = hashlib.sha256(f"{self.key} {host.name}".encode()).hexdigest()[:16]
         with self._marker() as marker:

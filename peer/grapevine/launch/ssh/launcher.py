@@ -21,11 +21,12 @@ from grapevine.system.event_loop import Interrupted, Signals, first_of, handling
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.passed_signals import FOR_SCRIPT
 
-#: New files are fetched after a pause of so many seconds, or of so many times the duration of the last fetch.
+#: New files are fetched after a pause of this many seconds, or of this many times the duration of the last fetch.
 FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
 #: How long the scripts have to end after a signal, or after the first one has ended.
 END_SECONDS: Final = 30.0
-#: A script with as many steps as the one that has ended may be in a long evaluation. It has so many seconds, as has one in a shared folder.
+#: A script with as many steps as the one that has ended may be in a long evaluation. It has this many seconds, as has one in a shared
+#: folder.
 LEVEL_SECONDS: Final = 3600.0
 
 
@@ -42,7 +43,11 @@ async def launch_on_hosts(job: Job) -> int:
 
 
 class Launcher:
-    """code: the exit code, after `run`."""
+    """Runs a job on the hosts, and fetches its results.
+
+    Attributes:
+        code: The exit code, after `run`.
+    """
 
     def __init__(self, job: Job, terminal: Terminal) -> None:
         self.hosts, self.code = Supervisor(job, terminal), 0
@@ -160,7 +165,7 @@ class Launcher:
         return False
 
     async def _bring_checkpoints(self) -> None:
-        """The hosts keep their checkpoints unless this machine has got those of the best one."""
+        """The hosts keep their checkpoints unless the local host received those of the best one."""
         if self._job.checkpoints is None:
             return
         if self._job.options.is_gossip:  # each peer continues only from its own checkpoints

@@ -1,7 +1,8 @@
 """The messages between the launcher and an agent, on the standard streams of ssh.
 
-A frame has two lengths, a message as JSON, and bytes. The name of a file is its absolute path on the launcher's machine, and that of a
-folder ends with a slash. A checkpoint has only its base name."""
+A frame has two lengths, a message as JSON, and bytes. The name of a file is its absolute path on the launcher's host, and that of a folder
+ends with a slash. A checkpoint has only its base name.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +16,20 @@ GREETING: Final = "grapevine agent"
 #: The variable with the folder under which a host has the launcher's paths. It is empty in a shared folder.
 ROOT: Final = "GRAPEVINE_COPY_ROOT"
 LENGTHS: Final = struct.Struct(">II")
-#: The launcher sends a Ping after each pause, and the agent returns it. Both give up after so many seconds without a message.
+#: The launcher sends a Ping after each pause, and the agent returns it. Both give up after this many seconds without a message.
 PING_SECONDS, SILENT_SECONDS = 2.0, 30.0
 #: The longest part of a frame. It is enough for a Listing of a million files.
 MAX_BYTES: Final = 1 << 28
 
 
 class Setup(NamedTuple):
-    """folder, checkpoints: the current folder and that of `--checkpoint`. marker: the name of a file in both; a host that sees it shares
-    the folder. key: names the host's own folder for checkpoints. The answer is Ready."""
+    """Asks an agent to prepare its host. The answer is Ready.
+
+    Attributes:
+        folder, checkpoints: The current folder and that of `--checkpoint`.
+        marker: The name of a file in both; a host that sees it shares the folder.
+        key: Names the host's own folder for checkpoints.
+    """
 
     folder: str
     checkpoints: str
@@ -33,8 +39,14 @@ class Setup(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """addresses: those at which the agent listens until Start, the most likely one first. problem: why it can't listen.
-    token: identifies it in probes. entrance: the loopback address that leads to its ssh tunnel."""
+    """An agent's answer to Setup.
+
+    Attributes:
+        addresses: Those at which the agent listens until Start, the most likely one first.
+        problem: Why it can't listen.
+        token: Identifies it in probes.
+        entrance: The loopback address that leads to its ssh tunnel.
+    """
 
     python: str
     is_shared: bool
@@ -53,7 +65,11 @@ class Probe(NamedTuple):
 
 
 class Probed(NamedTuple):
-    """answers: what has arrived from each address, or ""."""
+    """An agent's answer to Probe.
+
+    Attributes:
+        answers: What has arrived from each address, or "".
+    """
 
     answers: list[str]
 
@@ -65,7 +81,11 @@ class Tunnel(NamedTuple):
 
 
 class Part(NamedTuple):
-    """The next bytes of a file, or the target of a link. mode: as in `os.stat`."""
+    """The next bytes of a file, or the target of a link.
+
+    Attributes:
+        mode: The file's `st_mode`.
+    """
 
     name: str
     mode: int
@@ -75,8 +95,13 @@ class Part(NamedTuple):
 
 
 class Start(NamedTuple):
-    """words: those after `grapevine run`, except for `--secret-file` and `--checkpoint`. is_held: whether a Release follows.
-    awaited: the addresses of running hosts that will connect to this one at `address`, so that it must not begin a new run."""
+    """Asks an agent to start the script.
+
+    Attributes:
+        words: The arguments after `grapevine run`, except for `--secret-file` and `--checkpoint`.
+        is_held: Whether a Release follows.
+        awaited: The addresses of running hosts that will connect to this one at `address`, so that it must not begin a new run.
+    """
 
     words: list[str]
     variables: dict[str, str]
@@ -95,7 +120,11 @@ class Output(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """signal: the name of a signal for the scripts. Its number differs between systems."""
+    """Asks an agent to signal its scripts.
+
+    Attributes:
+        signal: The name of a signal for the scripts. Its number differs between systems.
+    """
 
     signal: str
 
@@ -132,7 +161,11 @@ class Failed(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """steps: in the answer, how many the optimizers of the script have made or skipped."""
+    """A heartbeat, which the agent returns.
+
+    Attributes:
+        steps: In the answer, how many optimizer steps the script has run or skipped.
+    """
 
     steps: int = 0
 
@@ -140,9 +173,15 @@ class Ping(NamedTuple):
 class Install(NamedTuple):
     """The request to an installer. The answer is Installed.
 
-    pins: exact versions. requirements, constraints: the lines of files for pip, instead of pins. key: a hash of all these. files: the
-    launcher's archives that pip may use. wheels, wheels_key: the launcher's own packages, and their hash. needed: the names of the
-    packages without which no script runs. variables: for pip."""
+    Attributes:
+        pins: Exact versions.
+        requirements, constraints: The lines of files for pip, instead of pins.
+        key: A hash of all these.
+        files: The launcher's archives that pip may use.
+        wheels, wheels_key: The launcher's own packages, and their hash.
+        needed: The names of the packages without which no script runs.
+        variables: For pip.
+    """
 
     key: str
     pins: list[str]
@@ -156,14 +195,22 @@ class Install(NamedTuple):
 
 
 class Installed(NamedTuple):
-    """python: that of the environment. If it is empty, the launcher sends the Parts of the lacking files, and repeats its request."""
+    """An installer's answer to Install.
+
+    Attributes:
+        python: The environment's interpreter. If it is empty, the launcher sends the Parts of the missing files, and repeats its request.
+    """
 
     python: str
     lacking: list[str]
 
 
 class Progress(NamedTuple):
-    """What an installer does now. is_notice: whether the user must see this text in any case."""
+    """What an installer does now.
+
+    Attributes:
+        is_notice: Whether the user must see this text in any case.
+    """
 
     text: str
     is_notice: bool = False

@@ -1,7 +1,8 @@
-"""Makes one output from those of several hosts that run the same script.
+"""Merges the output of several hosts that run the same script.
 
 The terminal follows one host. If that fails, it continues with the next line of another one. Grapevine's own lines differ between the
-hosts, so they do not count."""
+hosts, so they do not count.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +11,24 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-#: The outputs of two hosts may be shifted by so many lines, for instance by warnings that only one of them has.
+#: The outputs of two hosts may be shifted by this many lines, for instance by warnings that only one of them has.
 SHIFT: Final = 100
-#: A host keeps at most so many lines that the terminal has not shown.
+#: A host keeps at most this many lines that the terminal has not shown.
 MAX_LINES: Final = 100_000
-#: Of a line that has not ended yet, it keeps so many bytes.
+#: It keeps this many bytes of an incomplete line.
 MAX_LINE_BYTES: Final = 1 << 16
 NOTICE: Final = re.compile(rb"grapevine: (.*)(\n?)")
 TRACEBACK: Final = b"Traceback (most recent call last):"
 
 
 class Lines:
-    """One stream of one host. count: the number of its complete lines. kept: the last of them. rest: the incomplete line."""
+    """One stream of one host.
+
+    Attributes:
+        count: The number of its complete lines.
+        kept: The last of them.
+        rest: The incomplete line.
+    """
 
     def __init__(self) -> None:
         self.count, self.kept, self.rest = 0, deque[bytes](maxlen=MAX_LINES), b""
@@ -62,7 +69,11 @@ class Notices:
 
 
 class Stream:
-    """One stream of the terminal. write: shows bytes."""
+    """One stream of the terminal.
+
+    Args:
+        write: Shows bytes.
+    """
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
         self._show = write
@@ -72,7 +83,11 @@ class Stream:
         self._count, self._recent, self._rest = 0, list[bytes](), b""  # what it had shown when it left the last source
 
     def follow(self, source: Lines, *, has_failed: bool = False) -> None:
-        """Continue with another host. has_failed: whether the last one has ended with an error, which the new one does not have."""
+        """Continue with another host.
+
+        Args:
+            has_failed: Whether the last one has ended with an error, which the new one does not have.
+        """
         if (old := self._source) is not None and self._is_live:
             self._count, self._recent, self._rest = old.count, list(old.kept)[-SHIFT:], old.rest
             if has_failed and TRACEBACK in self._recent:
@@ -115,9 +130,10 @@ class Stream:
         self._write(text)
 
     def _next_line(self, source: Lines) -> int | None:
-        """Return the number of the first line of a source that the terminal has not shown. None: the source is not so far yet.
+        """Return the number of the first line of a source that the terminal has not shown. None: the source has not reached it yet.
 
-        That is the line after the last one shown. If this has no unique text, or contains a time, the numbers of the lines decide."""
+        That is the line after the last one shown. If this has no unique text, or contains a time, the numbers of the lines decide.
+        """
         count, recent = self._count, self._recent
         if recent and recent.count(recent[-1]) == 1:
             numbered = enumerate(source.kept, source.count - len(source.kept) + 1)

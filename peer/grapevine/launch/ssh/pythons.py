@@ -41,14 +41,19 @@ done
 
 
 class Search(NamedTuple):
-    """pythons: those of `--python`. lack: what a Python lacks that is new enough and still fails, with the cure."""
+    """A search for a suitable Python on a host.
+
+    Attributes:
+        pythons: The values of `--python`.
+        lack: What a Python lacks that is new enough and still fails, with the fix.
+    """
 
     script: str
     pythons: Sequence[str]
     lack: str
 
     def explain(self, line: str) -> str:
-        """Return the reason and the cure for the script's line that begins with MISSING."""
+        """Return the reason and the fix for the script's line that begins with MISSING."""
         found, _, old = line.strip().removeprefix(f"{MISSING}|").partition("|")
         if found:
             return f"its {found} lacks {self.lack}, or name another Python with --python"

@@ -1,4 +1,4 @@
-"""Brings the files that the script writes on a host to the launcher's machine, also during the training."""
+"""Copies the files that the script writes on a host to the launcher's host, also during the training."""
 
 from __future__ import annotations
 
@@ -21,7 +21,12 @@ OUTSIDE: Final = "grapevine-outside"
 
 
 class Seen:
-    """The stamps of the files of one host. listed: in its last Listing. fetched: when they were fetched."""
+    """The stamps of the files of one host.
+
+    Attributes:
+        listed: In its last Listing.
+        fetched: When they were fetched.
+    """
 
     def __init__(self) -> None:
         self.listed: Mapping[str, list[int]] = {}
@@ -29,8 +34,16 @@ class Seen:
 
 
 class Results:
-    """folders: the copied ones; the first is the current folder. checkpoints: the folder of `--checkpoint`. notify: shows a sentence.
-    known: the stamps of the local files that a result may replace, because the script has had them or has written them."""
+    """Fetches result files and checkpoints from the hosts.
+
+    Args:
+        folders: The copied folders; the first is the current folder.
+        checkpoints: The folder of `--checkpoint`.
+        notify: Shows a message.
+
+    Attributes:
+        known: The stamps of the local files that a result may replace, because the script has had them or has written them.
+    """
 
     def __init__(self, folders: list[Path], checkpoints: Path | None, notify: Callable[[str], None]) -> None:
         self.known: dict[Path, list[int]] = {}
@@ -42,7 +55,9 @@ class Results:
     async def bring(self, connection: Connection, seen: Seen, *, is_final: bool, lacking: str | None = None) -> None:
         """Fetch the new files of a host, and delete those that its script has deleted again. Raise OSError, Lost or Unusable.
 
-        lacking: fetch only the files that no host has delivered, and those that this text names."""
+        Args:
+            lacking: Fetch only the files that no host has delivered, and those that this text names.
+        """
         listed = (await connection.ask(Listing({}), Listing)).stamps
         listed = {name: now for name, now in listed.items() if name.startswith("/")}
         due = {
@@ -142,7 +157,7 @@ class Results:
             assert self._checkpoints is not None
             return self._checkpoints / Path(name).name
         path = Path(os.path.normpath(name))
-        # No host has got `.git` or `.ssh`, and a file in there can make this machine run a command.
+        # No host received `.git` or `.ssh`, and a file in there can make the local host run a command.
         if any(path.is_relative_to(each) and _is_ordinary(path.relative_to(each)) for each in self._folders):
             return path
         if not self._has_outside:

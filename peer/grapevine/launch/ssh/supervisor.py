@@ -26,15 +26,15 @@ from grapevine.system.passed_signals import FOR_SCRIPT
 
 #: The pause between two connections grows from the first number of seconds to the second.
 FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
-#: If the other hosts fail within so many seconds too, the cause is the script.
+#: If the other hosts fail within this many seconds too, the cause is the script.
 SAME_ERROR_SECONDS: Final = 3.0
-#: After an error before the first step, the other hosts have so many seconds to make a step, or to fail too.
+#: After an error before the first step, the other hosts have this many seconds to run a step, or to fail too.
 FIRST_STEP_SECONDS: Final = 30.0
-#: After so many seconds without a message of a host, the terminal follows another one. ssh gives up much later.
+#: After this many seconds without a message of a host, the terminal follows another one. ssh gives up much later.
 QUIET_SECONDS: Final = 5.0
-#: A host starts again so often after errors of its script. A kill counts only if no other host survives it.
+#: The maximum number of restarts of a host after errors of its script. A kill counts only if no other host survives it.
 MAX_RESTARTS: Final = 3
-#: A script that has run for so many seconds has overcome its last failure.
+#: A script that has run for this many seconds has overcome its last failure.
 STABLE_SECONDS: Final = 60.0
 #: How long the launcher tries to connect if all hosts are lost.
 LOST_SECONDS: Final = 600.0
@@ -45,8 +45,15 @@ OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkp
 
 
 class Supervisor:
-    """attempts: the current one of each host, the oldest first. changed: set after each event. is_ending: whether no host starts any more.
-    code: the exit code of the last failure. last_codes: that of the last script on each host."""
+    """Starts, monitors and restarts the script on all hosts.
+
+    Attributes:
+        attempts: The current one of each host, the oldest first.
+        changed: Set after each event.
+        is_ending: Whether no host starts any more.
+        code: The exit code of the last failure.
+        last_codes: The exit code of the last script on each host.
+    """
 
     def __init__(self, job: Job, terminal: Terminal) -> None:
         self.attempts: list[Attempt] = []
@@ -343,7 +350,7 @@ class Supervisor:
                 each.ended.set_result(ExitCode.ABSENT)
 
     async def _starts_again(self, attempt: Attempt) -> bool:
-        """Report a failure, and return whether another start may cure it. Raise Unusable."""
+        """Report a failure, and return whether another start may fix it. Raise Unusable."""
         if not (code := attempt.ended.result()) or self.is_ending:
             return False
         lines, earlier = attempt.last_lines, self.running

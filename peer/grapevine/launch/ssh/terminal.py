@@ -15,13 +15,19 @@ from grapevine.launch.ssh.attempt import JOINED, Attempt
 from grapevine.launch.ssh.output import Stream
 from grapevine.system.exit_codes import ConfigError
 
-#: If the reader of the output is behind by so many bytes, further output is left out.
+#: If the reader of the output is behind by this many bytes, further output is left out.
 MAX_WAITING_BYTES: Final = 1 << 26
 LEFT_OUT: Final = b"\ngrapevine: some output was left out, because it was not read; --log-dir saves all of it\n"
 
 
 class Terminal:
-    """shown: the attempt that the terminal follows. Raises ConfigError."""
+    """Shows and logs the output of the hosts.
+
+    Raises ConfigError.
+
+    Attributes:
+        shown: The attempt that the terminal follows.
+    """
 
     def __init__(self, names: list[str], log_dir: Path | None) -> None:
         self.shown: Attempt | None = None
@@ -49,7 +55,11 @@ class Terminal:
                 self.notify(f"{attempt.name}: {attempt.page}")
 
     def add(self, attempt: Attempt, number: int, data: bytes) -> None:
-        """Handle output of any host. number: that of the stream."""
+        """Handle output of any host.
+
+        Args:
+            number: The stream's number.
+        """
         self.log(attempt.name, data)
         if number == 2:
             attempt.see_errors(data)
@@ -98,7 +108,11 @@ class Terminal:
 
 
 def for_launcher(notice: str, hosts: Mapping[str, str]) -> str:
-    """Rewrite the notice of a host for the terminal of the launcher. hosts: their names, by the ids of their peers."""
+    """Rewrite the notice of a host for the terminal of the launcher.
+
+    Args:
+        hosts: Their names, by the ids of their peers.
+    """
     notice = re.sub(r"; other machines can join at \S+$", "", notice)  # the launcher chooses these addresses
     if " between peers " not in notice:
         return notice

@@ -56,14 +56,18 @@ def parts(name: str, path: Path) -> Iterator[tuple[Part, bytes]]:
 
 
 class Receiver:
-    """Writes files so that each appears at once. before_replace: called with the complete temporary file and its target."""
+    """Writes files so that each appears atomically.
+
+    Args:
+        before_replace: Called with the complete temporary file and its target.
+    """
 
     def __init__(self, before_replace: Callable[[Path, Path], object] = lambda new, target: None) -> None:
         self._before_replace = before_replace
         self._temporary: Path | None = None
 
     def add(self, part: Part, data: bytes, target: Path) -> None:
-        """Raise OSError."""
+        """Write the next Part of a file. Raise OSError."""
         if stat.S_ISDIR(part.mode):
             target.mkdir(parents=True, exist_ok=True)
             return

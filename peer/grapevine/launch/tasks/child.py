@@ -98,7 +98,11 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
 
 
 async def _obey(host: Peer, channel: Channel, addresses: asyncio.Future[Sequence[str]]) -> None:
-    """Handle the messages of the launcher. addresses: gets the addresses of all peers, or an empty list if the peer must stop first."""
+    """Handle the messages of the launcher.
+
+    Args:
+        addresses: Gets the addresses of all peers, or an empty list if the peer must stop first.
+    """
 
     def stop(reason: str, *, is_complete: bool = False) -> None:
         host.request_stop(reason, is_complete=is_complete)
@@ -115,8 +119,12 @@ async def _obey(host: Peer, channel: Channel, addresses: asyncio.Future[Sequence
 
 
 def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:
-    """Run the forked process of a peer. This function never returns. end: the socket to the launcher. solved: results of long computations
-    for the schedule of exchanges, which the launcher makes once for all peers."""
+    """Run the forked process of a peer. This function never returns.
+
+    Args:
+        end: The socket to the launcher.
+        solved: Results of long computations for the schedule of exchanges, which the launcher makes once for all peers.
+    """
     # The terminal sends these signals to all processes. The peers ignore them, because the launcher stops the peers.
     for sign in STOPPING:
         if sign is not signal.SIGTERM:

@@ -46,8 +46,11 @@ FREEZE_MODULE = "grapevine.launch.tasks.freeze_gc"
 
 
 def context(config: Config | None = None) -> ForkServerContext:
-    """Start the fork server, and return the multiprocessing context for the processes of the peers. config: determines which modules the
-    fork server imports, unless it runs already."""
+    """Start the fork server, and return the multiprocessing context for the processes of the peers.
+
+    Args:
+        config: Determines which modules the fork server imports, unless it runs already.
+    """
     made = cast("ForkServerContext", multiprocessing.get_context(METHOD))
     for name, value in ALLOCATOR.items():
         os.environ.setdefault(name, value)

@@ -1,5 +1,7 @@
-"""Start, watch and stop the processes of a cluster on this machine, one for each peer. Each peer listens on a free port and reports it to
-the launcher, which then sends all addresses to all peers."""
+"""Start, watch and stop the processes of a cluster on this host, one for each peer.
+
+Each peer listens on a free port and reports it to the launcher, which then sends all addresses to all peers.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ log = logging.getLogger("grapevine.cluster")
 
 #: How many seconds a peer that trains has to stop, before the launcher kills it. A stopping peer may wait until its trainer has finished a
 #: chunk, until its neighbours have announced their exit, and until a neighbour has read its data. Closing the connections and ending the
-#: process takes about 3 s more. The limit is twice the sum, because all peers share the cores of this machine.
+#: process takes about 3 s more. The limit is twice the sum, because all peers share the cores of this host.
 STOP_SECONDS = 2 * (TRAINER_SECONDS + GOODBYE_SECONDS + READ_SECONDS + 3.0)
 #: How many seconds a peer has to stop if it does not train yet. The limit is low, because a peer that loads its data does not react to
 #: messages, and has no results that could be lost.
@@ -47,9 +49,13 @@ EXIT_SECONDS = 0.01
 class Child:
     """The process of one peer, and what it has reported to the launcher. Each message of the peer has the name of a field.
 
-    ready_at: the (monotonic) time at which the peer began to train. resumed: a text about the earlier run that the peer continues.
-    integers: the integer buffers of its model by name. ended: the process has ended, and all its messages were read. overdue: the launcher
-    killed the process, because it did not stop in time."""
+    Attributes:
+        ready_at: The (monotonic) time at which the peer began to train.
+        resumed: A text about the earlier run that the peer continues.
+        integers: The integer buffers of its model by name.
+        ended: The process has ended, and all its messages were read.
+        overdue: The launcher killed the process, because it did not stop in time.
+    """
 
     peer: int
     process: BaseProcess
@@ -92,8 +98,11 @@ class Launcher:
     _stopping: bool = False
 
     def spawn(self, cancelled: Callable[[], bool] = lambda: False) -> list[Child]:
-        """Start the processes of all peers and return them. This blocks until the fork server has imported torch. cancelled: called after
-        each start; if it returns True, kill the started processes and return."""
+        """Start the processes of all peers and return them. This blocks until the fork server has imported torch.
+
+        Args:
+            cancelled: Called after each start; if it returns True, kill the started processes and return.
+        """
         processes = context(self.config)
         solved = solutions(make_schedule(self.config))  # computed once here, and not by each peer
         children: list[Child] = []
@@ -155,8 +164,11 @@ class Launcher:
                 raise Fatal(ExitCode.LOST, message)
 
     async def stop(self, reason: str, seconds: float = STOP_SECONDS, *, is_complete: bool = False) -> None:
-        """Stop all peers, and kill those that do not end in time. A second call does no harm. is_complete: whether the training has reached
-        its goal."""
+        """Stop all peers, and kill those that do not end in time. A second call does no harm.
+
+        Args:
+            is_complete: Whether the training has reached its goal.
+        """
         self._stopping = True
         if any(child.ready_at is None and not child.ended for child in self.children):
             seconds = min(seconds, STOP_SECONDS_BEFORE_TRAINING)

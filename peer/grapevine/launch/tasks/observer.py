@@ -26,10 +26,14 @@ FETCH_SECONDS = 10.0
 class Observer:
     """Fetches the models of all peers of a cluster, and evaluates their mean.
 
-    clients: the connections to all peers, in the order of their ids. models [n, d]: the newest complete model of each peer, in the same
-    order; the row of a peer that never answered has no meaning. ready_at: the (monotonic) time at which training began.
-    answered: the peers that sent their model in the last `fetch`; the mean is over them. statuses: the newest status of each peer.
-    shares_batches: whether all peers make the same steps. Then only the peer with the most steps counts as answered; others may be late."""
+    Attributes:
+        clients: The connections to all peers, in the order of their ids.
+        models: [n, d] The newest complete model of each peer, in the same order; the row of a peer that never answered has no meaning.
+        ready_at: The (monotonic) time at which training began.
+        answered: The peers that sent their model in the last `fetch`; the mean is over them.
+        statuses: The newest status of each peer.
+        shares_batches: Whether all peers run the same steps. Then only the peer with the most steps counts as answered; others may be late.
+    """
 
     clients: Sequence[PeerClient]
     models: Tensor
@@ -57,7 +61,7 @@ class Observer:
 
         async def fetch(i: int) -> int:
             if has_status and self.statuses[i] is None:
-                # Request no model until the peer answers a status request again. If none has answered, this machine may only be busy.
+                # Request no model until the peer answers a status request again. If none has answered, this host may only be busy.
                 raise PeerUnreachable(f"peer {i} does not answer")
             round = await self.clients[i].snapshot(self._incoming[i], timeout=timeout)
             # Copied only when it is complete, so `models` never has a part of a model.

@@ -25,11 +25,16 @@ from grapevine.training.task import Task, build_model
 
 
 class Results:
-    """The results of a run or of one peer, and the files for them. The constructor opens the files, so that an invalid path is reported at
-    once, and raises ConfigError. Use this object in a `with` block.
+    """The results of a run or of one peer, and the files for them.
 
-    peer_config: the options for the peers, with the file for the model, which their web pages name. fatal: the error that ended the run.
-    seconds_to_target: after how many seconds of training the target loss was reached. model_path: the written model."""
+    The constructor opens the files, so that an invalid path is reported at once, and raises ConfigError. Use this object in a `with` block.
+
+    Attributes:
+        peer_config: The options for the peers, with the file for the model, which their web pages name.
+        fatal: The error that ended the run.
+        seconds_to_target: After how many seconds of training the target loss was reached.
+        model_path: The written model.
+    """
 
     def __init__(self, config: Config, reporter: Reporter) -> None:
         self.config = config
@@ -59,7 +64,11 @@ class Results:
         self.close()
 
     def close(self, seconds: float = CLOSE_SECONDS) -> None:
-        """Close the files. seconds: how long the tracker may need for its last values."""
+        """Close the files.
+
+        Args:
+            seconds: How long the tracker may need for its last values.
+        """
         with self._opened:
             if self._tracker is not None:
                 with suppress(KeyboardInterrupt):  # the user does not want to wait for it
@@ -71,7 +80,13 @@ class Results:
             self._model_file.prepare(build_model(task, self.config.seed))
 
     def connect(self, peer: int | None = None) -> None:
-        """Connect to the tracker. peer: as in `open_tracker`. Raise ConfigError."""
+        """Connect to the tracker.
+
+        Raise ConfigError.
+
+        Args:
+            peer: The id of this peer, or None for a whole cluster.
+        """
         self._tracker = open_tracker(self.config, peer)
 
     def track(self, values: Mapping[str, float | None], step: int) -> None:
@@ -80,7 +95,7 @@ class Results:
             self._tracker.log(values, step)
 
     def check_target(self, loss: float, seconds: float) -> str:
-        """If a loss after so many seconds of training reaches the target, return the reason for the end of the run, else no text."""
+        """If a loss after this many seconds of training reaches the target, return the reason for the end of the run, else no text."""
         target = self.config.target_loss
         if target is None or not loss <= target:  # the loss may be NaN
             return ""

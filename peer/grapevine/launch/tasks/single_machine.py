@@ -1,7 +1,8 @@
-"""Train a model as one machine alone would, for a comparison with the cluster. The model, data, seed and learning rate are the same.
+"""Train the single-machine baseline, for a comparison with the cluster. The model, data, seed and learning rate are the same.
 
 This training runs in the launcher. It computes as many batches as the fastest peer would in the same time if it never had to wait. So the
-comparison is fair even if the peers share the processors of this computer."""
+comparison is fair even if the peers share the processors of this host.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +22,21 @@ from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task
 from grapevine.wire.gossip_pb2 import StatusReply
 
-#: While the peers train, this training may use so many seconds of processor time between two evaluations of the cluster. So it hardly slows
-#: the peers down. If the time is too short, the loss curve of the single machine ends before that of the cluster.
+#: While the peers train, this training may use this many seconds of processor time between two evaluations of the cluster. So it hardly
+#: slows the peers down. If the time is too short, the loss curve of the single machine ends before that of the cluster.
 STEP_SECONDS: Final = 0.1
-#: After the end of the run, the single machine may train for so many seconds to reach the loss of the cluster.
+#: After the end of the run, the single machine may train for this many seconds to reach the loss of the cluster.
 CATCH_UP_SECONDS: Final = 5.0
 #: After the end of the run, the loss of the single machine is evaluated whenever its number of batches has grown by this factor.
 CATCH_UP_FACTOR: Final = 1.1
 
 
 class SingleMachine:
-    """The training of one machine alone. speed: how many batches per second the emulated machine computes."""
+    """The single-machine baseline.
+
+    Attributes:
+        speed: How many batches per second the emulated machine computes.
+    """
 
     def __init__(self, config: Config, task: Task) -> None:
         data = task.train_data()

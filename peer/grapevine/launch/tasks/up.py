@@ -1,4 +1,4 @@
-"""Run a cluster on this machine for `grapevine up`: load the data, start the peers, train, and write the report and the model."""
+"""Run a cluster on this host for `grapevine up`: load the data, start the peers, train, and write the report and the model."""
 
 from __future__ import annotations
 
@@ -63,21 +63,27 @@ MIN_NORMED_SAMPLES: Final = 8
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
 STATUS_SECONDS: Final = 0.5
-#: If a peer does not answer so many status requests in a row, the launcher ends the run without waiting for it.
+#: If a peer does not answer this many status requests in a row, the launcher ends the run without waiting for it.
 MAX_UNANSWERED = 5
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
 LIMIT: Final = "the limit of rounds or seconds was reached"
-#: After so many seconds, the user sees why the launcher waits. The time until each further message is twice as long.
+#: After this many seconds, the user sees why the launcher waits. The time until each further message is twice as long.
 LONG_WAIT: Final = 5.0
-#: After the user has stopped the run, the evaluation of the final models ends after so many seconds.
+#: After the user has stopped the run, the evaluation of the final models ends after this many seconds.
 FINAL_EVALUATION_SECONDS: Final = 5.0
-#: After the user has stopped the run, the peers have so many seconds to send their final models.
+#: After the user has stopped the run, the peers have this many seconds to send their final models.
 FINAL_FETCH_SECONDS: Final = 5.0
 
 
 def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> tuple[Task, int]:
-    """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector. Raise
-    Fatal if an option is invalid. before_loading: called after the checks that need no data."""
+    """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector.
+
+    Args:
+        before_loading: Called after the checks that need no data.
+
+    Raises:
+        Fatal: If an option is invalid.
+    """
     try:
         check_page_ports(config.metrics_port, config.peers)
         check_tracing(config)
@@ -114,8 +120,11 @@ def _check_batch_norm(config: Config, module: nn.Module) -> None:
 class LocalRun:
     """One run of `grapevine up`. The order of the methods is the order of the run: load, start, train, finish.
 
-    keyring: the secret or certificates of the cluster; None creates a new secret. open_page: open the page of peer 0 in the browser. alone:
-    also train one machine alone, and compare it with the cluster."""
+    Args:
+        keyring: The secret or certificates of the cluster; None creates a new secret.
+        open_page: Open the page of peer 0 in the browser.
+        alone: Also train the single-machine baseline, and compare it with the cluster.
+    """
 
     def __init__(
         self,
@@ -242,7 +251,7 @@ class LocalRun:
         ready_at = await self._show_wait(launcher.wait_until_ready(), lambda: "the peers are connecting to each other")
         if resumed := launcher.children[0].resumed:
             self.view.note(f"the run continues in {resumed}")
-            self._alone = None  # one machine alone can't continue an earlier run, so there is no comparison
+            self._alone = None  # the baseline can't continue an earlier run, so there is no comparison
         first = launcher.children[0].address
         self.view.ready(address_here(first, first.rpartition(":")[2]))
         return ready_at
@@ -315,7 +324,7 @@ class LocalRun:
             await asyncio.sleep(pause_after(time.monotonic() - began, time.process_time() - busy, config.eval_every))
 
     async def _compare(self, train: Callable[[IsCancelled], None]) -> None:
-        """Let one machine train alone. If this fails, the run continues without the comparison. Raise Interrupted."""
+        """Train the single-machine baseline. If this fails, the run continues without the comparison. Raise Interrupted."""
         try:
             await unless_stopped(self.stop, self._background.run(train))
         except Fatal as failed:
@@ -409,8 +418,11 @@ def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:
 
 
 def open_in_browser(url: str, failed: Callable[[], object]) -> threading.Thread:
-    """Open a web page in the user's browser, on a new thread, because this may block until the browser is closed. failed: called on that
-    thread if no graphical browser is available."""
+    """Open a web page in the user's browser, on a new thread, because this may block until the browser is closed.
+
+    Args:
+        failed: Called on that thread if no graphical browser is available.
+    """
 
     def work() -> None:
         try:

@@ -18,7 +18,7 @@ from grapevine.launch.ssh.messages import Installed, Message, Output, Part, Prog
 from grapevine.launch.ssh.pythons import installer_search
 from grapevine.launch.ssh.terminal import Terminal
 
-#: The modules that a host gets as text, each after those that it imports. This machine may be unable to import them.
+#: The modules that a host gets as text, each after those that it imports. The local host may be unable to import them.
 MODULES: Final = (
     "system.version",
     *(
@@ -39,7 +39,11 @@ INSTALL_HOURS: Final = 4
 
 
 class Installations:
-    """pythons: those of `--python`."""
+    """Runs the installers on the hosts, and shows their progress.
+
+    Args:
+        pythons: The values of `--python`.
+    """
 
     def __init__(self, plan: Plan, pythons: Sequence[str], terminal: Terminal) -> None:
         self._plan, self._terminal = plan, terminal

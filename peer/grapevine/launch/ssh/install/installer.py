@@ -37,7 +37,7 @@ from grapevine.launch.ssh.messages import (
 from grapevine.launch.ssh.transfer import stamp
 from grapevine.system.version import __version__
 
-#: A layer without this file is the rest of an interrupted installation. The file lists the packages to try again.
+#: A layer without this file is left over from an interrupted installation. The file lists the packages to try again.
 STATE: Final = "left-out.json"
 
 

@@ -27,7 +27,7 @@ ERROR_LINES: Final = 8
 
 
 class Failure(Exception):
-    """The message is the reason and the cure."""
+    """The installation failed. The message gives the reason and the fix."""
 
 
 def name_of(requirement: str) -> str:
@@ -38,8 +38,13 @@ def name_of(requirement: str) -> str:
 
 
 class Pip:
-    """Runs pip with the user's settings for indexes, but lets it write only into the cache. work: its current and temporary folder.
-    lock: a descriptor that it inherits, so that no other installation begins while it lives. needed: as in `Install`."""
+    """Runs pip with the user's settings for indexes, but lets it write only into the cache.
+
+    Args:
+        work: Its current and temporary folder.
+        lock: A descriptor that it inherits, so that no other installation begins while it lives.
+        needed: The names of the packages without which no script runs.
+    """
 
     def __init__(self, link: Link, needed: Sequence[str], work: Path, lock: int) -> None:
         self._link, self._needed, self._work, self._lock = link, needed, work, lock
@@ -120,7 +125,11 @@ class Pip:
 
 
 def _progress(output: str, before: int, now: int) -> str:
-    """Describe the state of pip. before, now: the numbers of packages in the layer."""
+    """Describe the state of pip.
+
+    Args:
+        before, now: The numbers of packages in the layer.
+    """
     if names := re.search("Installing collected packages: (.*)", output):
         return f"{now} of {max(before + len(names[1].split()), now)} packages"
     return f"fetching {name}" if (name := _last_package(output)) else "running pip"

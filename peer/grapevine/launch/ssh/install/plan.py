@@ -22,7 +22,12 @@ EXTRA: Final = re.compile(r"""extra\s*==\s*["'](.+?)["']""")
 
 
 class Plan(NamedTuple):
-    """files: those that a host may request. notices: about the packages that can't travel."""
+    """The installation plan for all hosts.
+
+    Attributes:
+        files: The files that a host may request.
+        notices: Warnings about packages that can't be sent.
+    """
 
     message: Install
     files: Mapping[str, bytes | Path]
@@ -30,7 +35,12 @@ class Plan(NamedTuple):
 
 
 def make_plan(file: Path | None, variables: Mapping[str, str]) -> Plan:
-    """file: that of `--requirements`. variables: those of `--env`. Raise ConfigError."""
+    """Return the installation plan. Raise ConfigError.
+
+    Args:
+        file: The value of `--requirements`.
+        variables: The values of `--env`.
+    """
     # Of two packages with one name, Python imports the first.
     installed = {name_of(each.name): each for each in reversed([*distributions()]) if "Name" in each.metadata}
     if GRAPEVINE not in installed:
@@ -76,7 +86,7 @@ def make_plan(file: Path | None, variables: Mapping[str, str]) -> Plan:
 
 
 def _pin(package: Distribution) -> str | None:
-    """Return the requirement for the same version. None: the package travels, because an index may have another one with its name."""
+    """Return the requirement for the same version. None: the package is sent, because an index may have another one with its name."""
     source = origin(package)
     url = source.get("url", "")
     if source and not (url.endswith(".whl") and is_compiled(package)):
@@ -105,7 +115,7 @@ def _requires(package: Distribution, extra: str) -> Iterator[str]:
 
 
 def _pip(installed: Mapping[str, Distribution]) -> bytes | Path:
-    """Return a wheel of pip for the hosts that have none. It is empty if this machine has none either."""
+    """Return a wheel of pip for the hosts that have none. It is empty if the local host has none either."""
     with suppress(KeyError, OSError, ValueError):
         return pack(installed["pip"])[1]
     folders = Path(sysconfig.get_path("stdlib"), "ensurepip/_bundled"), sysconfig.get_config_var("WHEEL_PKG_DIR")

@@ -19,8 +19,16 @@ ARCHIVES: Final = (".whl", ".tar.gz", ".zip")
 
 
 class Requirements:
-    """lines, constraints: for pip. own: the packages that the hosts get from this machine, with their extras. files: the archives that
-    travel, by their paths in the folder where pip runs. installed: the packages of this machine."""
+    """Collects requirements files in a form that works on a host.
+
+    Args:
+        installed: The packages of the local host.
+
+    Attributes:
+        lines, constraints: For pip.
+        own: The packages that the hosts get from the local host, with their extras.
+        files: The archives that are sent, by their paths in the folder where pip runs.
+    """
 
     def __init__(self, installed: Mapping[str, Distribution]) -> None:
         self.lines: list[str] = []
@@ -49,7 +57,7 @@ class Requirements:
                 lines += self._requirement(value if option == "e" else line)
 
     def send_folder(self, place: str, start: Path) -> str | None:
-        """Let a folder of wheels travel, and return its path for pip. None: it is a URL, or an absolute path of the host."""
+        """Add a folder of wheels to the files to send, and return its path for pip. None: it is a URL, or an absolute path of the host."""
         if Path(place).is_absolute() or not (start / place).is_dir():
             return None
         self.files |= {f"links/{each.name}": each for each in (start / place).iterdir() if each.name.endswith(ARCHIVES)}

@@ -24,7 +24,7 @@ PURE: Final = "py3-none-any"
 
 def origin(package: Distribution) -> dict[str, Any]:
     """Return the record of a package's source (PEP 610). It is empty for a package from an index, or from conda."""
-    if (package.read_text("INSTALLER") or "").strip() == "conda":  # its record names a folder of the build machine
+    if (package.read_text("INSTALLER") or "").strip() == "conda":  # its record names a folder of the build host
         return {}
     home = Path(str(package.locate_file(""))).absolute()
     if package.read_text("SOURCES.txt") and not home.name.endswith(("-packages", ".egg")):  # setup.py develop

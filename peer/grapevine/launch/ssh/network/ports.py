@@ -88,9 +88,13 @@ class ProbedPorts:
 
 
 class Entrance:
-    """A loopback port that leads to the current ssh tunnel. target: the port of that tunnel.
+    """A loopback port that leads to the current ssh tunnel.
 
-    The scripts need a fixed address, but each tunnel needs a new port: sshd can keep that of a dropped connection for hours."""
+    The scripts need a fixed address, but each tunnel needs a new port: sshd can keep that of a dropped connection for hours.
+
+    Attributes:
+        target: The port of that tunnel.
+    """
 
     def __init__(self) -> None:
         listener = socket.create_server(("127.0.0.1", 0))

@@ -10,14 +10,24 @@ from grapevine.launch.ssh.messages import Ready
 
 
 class Endpoint(NamedTuple):
-    """public: the address that other hosts dial. listen: where their connections arrive."""
+    """The addresses at which a host accepts connections.
+
+    Attributes:
+        public: The address that other hosts dial.
+        listen: Where their connections arrive.
+    """
 
     public: str
     listen: str
 
 
 class Joining(NamedTuple):
-    """addresses: for `--join`. awaited: those of the running hosts, if this one must wait until they connect to it."""
+    """Describes how a host joins the run.
+
+    Attributes:
+        addresses: For `--join`.
+        awaited: The addresses of the running hosts, if this one must wait until they connect to it.
+    """
 
     addresses: list[str]
     awaited: Sequence[str] = ()
@@ -25,7 +35,7 @@ class Joining(NamedTuple):
 
 @dataclass
 class Routes:
-    """The ways between the hosts, by their names.
+    """The network routes between the hosts, by their names.
 
     Attributes:
         callers: For each probed host, the hosts that reach it, including itself.
@@ -37,7 +47,11 @@ class Routes:
     entrances: dict[str, str] = field(default_factory=dict)
 
     def add_probes(self, name: str, ready: Ready, answers: Mapping[str, Mapping[str, str]]) -> None:
-        """Choose the address at which most others reach a host. answers: what each host has received from each address."""
+        """Choose the address at which most others reach a host.
+
+        Args:
+            answers: What each host has received from each address.
+        """
         callers = {Endpoint(each, each): {name} for each in ready.addresses}
         for caller, received in answers.items():
             for address, answer in received.items():

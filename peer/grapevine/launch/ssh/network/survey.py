@@ -1,4 +1,4 @@
-"""Probes the ways between the hosts, and opens ssh tunnels unless each host reaches all others."""
+"""Probes the routes between the hosts, and opens ssh tunnels unless each host reaches all others."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ from grapevine.launch.ssh.network.tunnels import Tunnels, setting
 
 
 class Network:
-    """hub: a host that all others reach, if there is one. It should begin the run."""
+    """Sets up the connectivity between the hosts.
+
+    Attributes:
+        hub: A host that all others reach, if there is one. It should begin the run.
+    """
 
     def __init__(self, job: Job, notify: Callable[[str], object]) -> None:
         self.routes = Routes()
@@ -24,7 +28,11 @@ class Network:
         self._has_tunnels = self._needs_tunnels = False
 
     async def survey(self, found: Mapping[str, tuple[Connection, Ready]], *, expects_more: bool) -> dict[str, str]:
-        """Return the problems of the hosts that must stay out. expects_more: whether other hosts may come later."""
+        """Return the problems of the hosts that must stay out.
+
+        Args:
+            expects_more: Whether other hosts may come later.
+        """
         answers = await self._probe(found) if len(found) > 1 else {}
         for name, (_, ready) in found.items():
             self.routes.add_probes(name, ready, answers)

@@ -1,6 +1,7 @@
-"""Runs a forwarder on the launcher's machine, and keeps an ssh tunnel (`ssh -R`) from each host to it.
+"""Runs a forwarder on the launcher's host, and keeps an ssh tunnel (`ssh -R`) from each host to it.
 
-A tunnel has its own ssh connection, so that gradients do not wait behind files, and the script survives its loss."""
+A tunnel has its own ssh connection, so that gradients do not wait behind files, and the script survives its loss.
+"""
 
 from __future__ import annotations
 
@@ -98,14 +99,18 @@ class Tunnels:
 
 
 async def setting(name: str, key: str) -> str:
-    """Return a value of ssh's configuration for a destination, or "". key: in lower case."""
+    """Return a value of ssh's configuration for a destination, or "".
+
+    Args:
+        key: In lower case.
+    """
     lines = (await _ask_ssh("-G", "--", name)).splitlines()
     return next((line.partition(" ")[2] for line in lines if line.startswith(f"{key} ")), "")
 
 
 @asynccontextmanager
 async def _tunnel(name: str, port: int, target: int) -> AsyncIterator[asyncio.StreamReader]:
-    """Yield the output of ssh while a port of a host leads to one of this machine. Raise Lost or Unusable."""
+    """Yield the output of ssh while a port of a host leads to one of the local host. Raise Lost or Unusable."""
     forwarding = f"-R127.0.0.1:{port}:127.0.0.1:{target}"
     options = [f"-o{option}" for option in TUNNEL_OPTIONS]
     try:
