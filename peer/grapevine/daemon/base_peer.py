@@ -1,4 +1,4 @@
-"""What every peer does, however it trains: it listens, joins the run, answers requests, shows its figures, and leaves."""
+"""What every peer does, however it trains: it listens, joins the run, answers requests, shows its statistics, and leaves."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from grapevine_topology import Schedule
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
-#: A machine that has got an invitation takes its slot within so many seconds.
+#: A peer that received an invitation takes its slot within this many seconds.
 OFFER_SECONDS: Final = 30.0
 #: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
 STOP_REQUESTED = "asked: "
@@ -54,7 +54,11 @@ STOP_REQUESTED = "asked: "
 
 @dataclass(frozen=True, slots=True)
 class BoundPorts:
-    """Where a started peer can be reached. metrics_port: the port of the web page and the metrics; -1 without an HTTP server."""
+    """Where a started peer can be reached.
+
+    Attributes:
+        metrics_port: The port of the web page and the metrics; -1 without an HTTP server.
+    """
 
     peer: int
     address: str
@@ -68,12 +72,18 @@ AddressBook = Callable[[BoundPorts], Awaitable[Mapping[int, str]]]
 class BasePeer(ABC):
     """One peer of a run, from its start to its exit. It also answers the requests of other processes (`PeerService`).
 
-    make_transport: may use `peer` and `identity` of its argument. parts: those of its algorithm, if it runs one.
-    stop_reason: why the training ended; "" before its end. on_start: functions to call when the training starts.
-    on_training_caller: gets the address and the run of each training peer that introduces itself.
-    script_status, script_weights: return the status and the packed weights of its script, or None with a task."""
+    Args:
+        make_transport: May use `peer` and `identity` of its argument.
+        parts: The components of its algorithm, if it runs one.
 
-    #: Whether any number of machines may take part. Then a free slot is no missing peer.
+    Attributes:
+        stop_reason: Why the training ended; "" before its end.
+        on_start: Functions to call when the training starts.
+        on_training_caller: Gets the address and the run of each training peer that introduces itself.
+        script_status, script_weights: Return the status and the packed weights of its script, or None with a task.
+    """
+
+    #: Whether any number of peers may participate. Then a free slot is no missing peer.
     is_elastic = False
 
     totals: Totals
@@ -101,7 +111,7 @@ class BasePeer(ABC):
         self.script_weights: Callable[[], Coroutine[Any, Any, Tensor | None]] = _no_weights
         self.answer: Callable[[bytes], Coroutine[Any, Any, Tensor | None]] = lambda question: _no_weights()
         self._loop = asyncio.get_running_loop()
-        self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
+        self._offered: dict[int, float] = {}  # slots that a peer is about to take, and until when
         self._is_complete = False  # whether the training has ended because its goal is reached
         self._has_failed = False
         self._fatal: Fatal | None = None
@@ -123,7 +133,7 @@ class BasePeer(ABC):
     def _export(
         self, deadline: Callable[[int], float], fates: Mapping[str, int], evaluation: Evaluation | None = None
     ) -> None:
-        """Let the metrics read the parts of this peer. The arguments are as in `MeteredPeer`."""
+        """Expose this peer's components to the metrics. The arguments are passed to `MeteredPeer`."""
         self.metrics.source = MeteredPeer(
             self.config,
             self.schedule,
@@ -164,7 +174,12 @@ class BasePeer(ABC):
         """Join the run, train until a call of `request_stop`, and leave the run. Raises Fatal."""
 
     def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
-        """End the training soon, and leave the run. is_complete: the goal is reached. has_failed: the reason is an error."""
+        """End the training soon, and leave the run.
+
+        Args:
+            is_complete: The goal is reached.
+            has_failed: The reason is an error.
+        """
         self._is_complete |= is_complete
         self._has_failed |= has_failed
         self._stop_requested.set()
@@ -191,7 +206,11 @@ class BasePeer(ABC):
             lag.stop()
 
     async def _join(self, address_book: AddressBook, checkpoints: tuple[Checkpoint, ...] = ()) -> None:
-        """Connect to the other peers, and wait until the training can start or the peer must stop. checkpoints: those that it has."""
+        """Connect to the other peers, and wait until the training can start or the peer must stop.
+
+        Args:
+            checkpoints: Those that it has.
+        """
         try:
             address = await self.transport.start(self.control)
         except OSError as error:
@@ -270,7 +289,7 @@ class BasePeer(ABC):
             self.on_training_caller(member.address, run)
 
     def invitation(self) -> Invitation:
-        """A machine takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""
+        """A peer takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""
         now, coordination = self._loop.time(), self.control.coordination
         records = [coordination.members.get(slot) for slot in range(self.config.peers)]
         empty = sorted(coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
@@ -325,7 +344,7 @@ class BasePeer(ABC):
         return PeerEnd("failed" if self._has_failed else how, self.stop_reason.removeprefix(STOP_REQUESTED))
 
     def _digest(self) -> Digest:
-        """Return the present statistics of this peer, which it publishes for the web pages of all peers."""
+        """Return the current statistics of this peer, which it publishes for the web pages of all peers."""
         digest = self.monitor.recent_rounds.digest(self.totals, self.exchanges, self.seconds())
         figures = with_further(PeerSummary.shown_in("state", self._measure()), Digest._fields)
         return digest._replace(**figures, script=self.script_status(), links=self._link_watch.published())

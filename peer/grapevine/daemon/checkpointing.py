@@ -30,8 +30,12 @@ FIRST_SECONDS: Final = 1.0
 def is_due(round: int, round_seconds: float, training_seconds: float, every: float, write_seconds: float = 0.0) -> bool:
     """Return whether a peer has to write a checkpoint after this number of rounds.
 
-    round_seconds: the typical duration of a round. training_seconds: how long the peer has trained. every: the value of
-    `--checkpoint-every`. write_seconds: how long the last checkpoint took. The time between two checkpoints is at least twice as long."""
+    Args:
+        round_seconds: The typical duration of a round.
+        training_seconds: How long the peer has trained.
+        every: The value of `--checkpoint-every`.
+        write_seconds: How long the last checkpoint took. The time between two checkpoints is at least twice as long.
+    """
     pause = max(min(every, max(training_seconds / 2, FIRST_SECONDS)), 2 * write_seconds)
     rounds = max(int(pause / max(round_seconds, 1e-6)), 1)
     return round % (1 << (rounds.bit_length() - 1)) == 0
@@ -40,7 +44,10 @@ def is_due(round: int, round_seconds: float, training_seconds: float, every: flo
 class Checkpointing:
     """Finds, reads and writes the checkpoints of one peer. The constructor raises ConfigError.
 
-    are_used: whether the run continues from checkpoints, if there are any. found: the newest ones from which this peer can continue."""
+    Attributes:
+        are_used: Whether the run continues from checkpoints, if there are any.
+        found: The newest ones from which this peer can continue.
+    """
 
     def __init__(self, config: Config, peer: int, fingerprint: str) -> None:
         self._config = config
@@ -62,7 +69,10 @@ class Checkpointing:
     def begin(self, samples_clock: int, *, is_late: bool) -> None:
         """Prepare the folder when the training starts. If it has checkpoints of a later state, move them to another folder.
 
-        is_late: whether the others have started without the checkpoints of this peer, which may then be newer than the state of the run."""
+        Args:
+            is_late: Whether the others have started without the checkpoints of this peer, which may then be newer than the state of the
+                run.
+        """
         if self._folder is None:
             return
         continues = bool(self.found) and not is_late and self._config.resume == "auto"
@@ -106,7 +116,11 @@ class Checkpointing:
         self._writing = asyncio.create_task(write(), name="checkpoint")
 
     def failed(self, round: int, why: str) -> None:
-        """Log that a checkpoint was not written, unless the last one failed for the same reason. why: the end of the log message."""
+        """Log that a checkpoint was not written, unless the last one failed for the same reason.
+
+        Args:
+            why: The end of the log message.
+        """
         if why == self._failure:
             return
         self._failure = why
@@ -140,7 +154,7 @@ def _source(config: Config) -> tuple[Path | None, str | None]:
     if config.resume == "never":
         return None, None
     if config.resume == "auto":
-        # The name of a script's run depends on the machine that begins it, so only the folder counts.
+        # The name of a script's run depends on the peer that begins it, so only the folder counts.
         return config.checkpoint, None if config.task == SCRIPT else config.run
     path = Path(config.resume)
     if not path.is_file() and not any(files_of(path, peer) for peer in range(config.peers)):

@@ -43,7 +43,13 @@ class RefusedLink(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """parts: which part of each batch every peer computes. gain: as in `Pace`. limit: as in `Pace`."""
+    """The state of sharding, for the status and the metrics.
+
+    Attributes:
+        parts: Each peer's shard of a batch.
+        gain: The speedup over a single machine.
+        limit: The bottleneck that limits the speedup.
+    """
 
     steps: int
     parts: Mapping[int, float]
@@ -55,7 +61,7 @@ class Change(asyncio.Event):
     """An event after which waiting tasks check their conditions again."""
 
     async def next(self, seconds: float = math.inf) -> None:
-        """Wait until the event is set again, but at most so many seconds."""
+        """Wait until the event is set again, but at most this many seconds."""
         self.clear()
         timer = asyncio.get_running_loop().call_later(seconds, self.set) if seconds < math.inf else None
         try:
@@ -68,7 +74,9 @@ class Change(asyncio.Event):
 class Neighbors:
     """Chooses the peers to which this peer keeps links (`wanted`), and gives their addresses to the transport.
 
-    addresses: the first ones come from the user. Those in the records replace them, because a restarted peer may have another address."""
+    Attributes:
+        addresses: The first ones come from the user. Those in the records replace them, because a restarted peer may have another address.
+    """
 
     def __init__(self, peer: int, schedule: Schedule, transport: Transport, metrics: PeerMetrics) -> None:
         self.wanted: set[int] = set()
@@ -121,13 +129,19 @@ class Neighbors:
 class ControlLinks:
     """The `Listener` of the transport.
 
-    parts: None if the peer runs no algorithm.
-    state_changed: is set after a message, a new or lost link, a finished batch, or a request to stop.
-    refusals: the latest refused connection to each peer without a link.
-    broadcast_links, stepping: the protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
-    calling: the protocol of shared calls, which a script has as well. means: that of the final model, which a script with gossip has.
-    on_membership: called when peers have become reachable or unreachable, or propose other members for the next sum.
-    on_rival: called while another process uses the id of this peer. on_broadcast: called after each frame of the broadcast."""
+    Args:
+        parts: None if the peer runs no algorithm.
+        on_rival: Called while another process uses the id of this peer.
+
+    Attributes:
+        state_changed: Is set after a message, a new or lost link, a finished batch, or a request to stop.
+        refusals: The latest refused connection to each peer without a link.
+        broadcast_links, stepping: The protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
+        calling: The protocol of the default engine, which a script has as well.
+        means: The protocol that averages the final model, which a script with gossip has.
+        on_membership: Called when peers have become reachable or unreachable, or propose other members for the next all-reduce.
+        on_broadcast: Called after each frame of the broadcast.
+    """
 
     def __init__(
         self,
@@ -185,7 +199,7 @@ class ControlLinks:
         self.coordination.round = round
 
     def progress(self) -> Progress:
-        """Return the figures of the protocol with which this peer shares its batches."""
+        """Return the statistics of the protocol with which this peer shards its batches."""
         if self.calling is not None and self.calling.member.status.position:
             totals = self.calling.totals
             return Progress(totals.steps, self.calling.parts(), totals.gain, lambda: (totals.limit, totals.reason))
@@ -202,7 +216,11 @@ class ControlLinks:
     # the state of this peer
 
     def announce(self, state: State, **changes: Any) -> None:
-        """Publish a new state of this peer. changes: new values of other fields in its record."""
+        """Publish a new state of this peer.
+
+        Args:
+            changes: New values of other fields in its record.
+        """
         self.coordination.announce(state, self._now(), **changes)
         self.on_membership()
         self.state_changed.set()

@@ -41,8 +41,12 @@ class LinkCarrier:
     The buffers for received vectors are used again in later rounds, also for other neighbours. So a peer needs only as many buffers as it
     has neighbours in one round, even if its neighbours change from round to round. Each sender of requests has its own buffer.
 
-    on_change: called when the vector of an exchange has arrived, or the exchange has ended.
-    totals: the statistics of the finished exchanges. inboxes: the buffers for the vectors of an `Exchange`.
+    Args:
+        on_change: Called when the vector of an exchange has arrived, or the exchange has ended.
+
+    Attributes:
+        totals: The statistics of the finished exchanges.
+        inboxes: The buffers for the vectors of an `Exchange`.
     """
 
     def __init__(self, control: ControlLinks, on_change: Callable[[LinkExchange], None]) -> None:

@@ -38,7 +38,7 @@ INTRODUCE_SECONDS: Final = 1.0
 INTRODUCE_TO: Final = 4
 #: The pause between two calls to the lost first peer of a script. It is shorter than INTRODUCE_SECONDS, after which a new run begins.
 CALL_SECONDS: Final = 0.25
-#: A peer that can't begin a run gives up if none of the peers to which it is connected has trained for so many seconds.
+#: A peer that can't begin a run gives up if none of the peers to which it is connected has trained for this many seconds.
 DESERTED_SECONDS: Final = 5.0
 #: How long a new process waits after its start for the exit of an earlier process with the same id.
 LEAVE_SECONDS: Final = 10.0
@@ -51,12 +51,17 @@ TEMPORARY: Final = ("secret", "duplicate", "revoked", "peer", "data")
 class Joining:
     """Lets one peer join the run, from its start until its training begins. It copies no model; `JoiningWithState` does.
 
-    begins: whether the peer may start a new run together with others. resumed: a text with the round and the model with which the peer
-    continues; "" for a new run. is_late: whether the other peers already trained when this peer joined.
-    first_model: a checksum of the first weights, if peers can have different ones. All then copy those of the peer with the lowest id.
+    Args:
+        begins: Whether the peer may start a new run together with others.
 
-    Only for scripts: expected: how many peers will come, if that is known. check: called while the peer waits for a run to begin; it may
-    raise Fatal. copy_frozen: copies the frozen weights of a neighbour."""
+    Attributes:
+        resumed: A text with the round and the model with which the peer continues; "" for a new run.
+        is_late: Whether the other peers already trained when this peer joined.
+        first_model: A checksum of the first weights, if peers can have different ones. All then copy those of the peer with the lowest id.
+        expected: Only for scripts, how many peers will come, if that is known.
+        check: Only for scripts, called while the peer waits for a run to begin; it may raise Fatal.
+        copy_frozen: Only for scripts, copies the frozen weights of a neighbour.
+    """
 
     def __init__(self, config: Config, control: ControlLinks, *, begins: bool) -> None:
         self.resumed = ""
@@ -137,7 +142,7 @@ class Joining:
 
     @property
     def _min_peers(self) -> int | None:
-        """`--min-peers`. Scripts whose run can have any size wait for so many only until the deadline."""
+        """`--min-peers`. Scripts whose run can have any size wait for this many only until the deadline."""
         config = self._config
         if self.expected and self._loop.time() < self._deadline:
             return self.expected
@@ -163,7 +168,7 @@ class Joining:
         return self._linked_at is not None and self._loop.time() >= self._linked_at + seconds
 
     def _is_enough(self, members: list[int]) -> bool:
-        """Return whether the training can start if only these peers take part."""
+        """Return whether the training can start if only these peers participate."""
         config = self._config
         if any(self._control.required_role(j) and j not in members for j in range(config.peers) if j != self._peer):
             return False
@@ -234,7 +239,8 @@ class Joining:
     async def keep_calling_first(self) -> None:
         """While peer 0 is lost, the peer with the lowest id sends its record to that address. Never returns.
 
-        The first machine of a script may restart without its files. It then learns from this call that it must not begin a new run."""
+        The first peer of a script may restart without its files. It then learns from this call that it must not begin a new run.
+        """
         coordination = self._coordination
         while True:
             await asyncio.sleep(CALL_SECONDS)
@@ -329,7 +335,7 @@ class JoiningWithState(Joining):
         self._algorithm = parts.algorithm
         self._checkpoints = checkpoints
         self._snapshots = snapshots
-        self._own_state = Checkpoint(0, 0)  # identifies the present state of this peer
+        self._own_state = Checkpoint(0, 0)  # identifies the current state of this peer
 
     async def _agree(self) -> None:
         """Get the state with which all peers start, and publish that this peer is ready.

@@ -17,12 +17,12 @@ from grapevine.transport.base import Transport
 log = logging.getLogger("grapevine.peer")
 
 CHECK_SECONDS: Final = 0.25
-#: The next three are multiples of the interval between two records of a peer, which is a second for up to 32 peers.
-#: A link is silent if nothing has arrived on it for so long.
+#: The next three are multiples of the interval between two records of a peer, which is a second for up to 32 peers. A link is silent if
+#: nothing has arrived on it for this long.
 SILENT_AFTER: Final = 3.0
 #: A peer is live if its newest record is not older than this. Other peers pass on its records if its own link fails.
 LIVE_FOR: Final = 7.0
-#: The link to a live peer is missing if it has been down or silent for so long. A forwarded link can take 8 s to come up.
+#: The link to a live peer is missing if it has been down or silent for this long. A forwarded link can take 8 s to come up.
 MISSING_AFTER: Final = 10.0
 CURE: Final = (
     "Training may slow down or stall. Check the firewalls: all peers must be able to connect to one common peer"
@@ -36,7 +36,11 @@ def longest_round_trip(transport: Transport) -> float:
 
 
 class LinkWatch:
-    """Logs the changes of this peer's links. prints: whether to print those of all links too, because scripts hide the log."""
+    """Logs the changes of this peer's links.
+
+    Args:
+        prints: Whether to print those of all links too, because scripts hide the log.
+    """
 
     #: The peers of one process share a terminal, so only the first of these prints.
     _printing: ClassVar[list[LinkWatch]] = []

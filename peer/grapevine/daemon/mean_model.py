@@ -1,8 +1,9 @@
 """Gives all peers the same mean of their models, over the links of any connected graph.
 
-The vector travels in pieces, several at a time. A piece makes a depth-first tour: each peer passes the request on to neighbours that it has
+The vector is sent in pieces, several at a time. A piece makes a depth-first tour: each peer passes the request on to neighbours that it has
 not reached yet, and adds their replies to its own piece. The mean then takes the same tour. So a link carries the model once in each
-direction, and a lost peer is only missing in the mean. The tour has as many hops as there are peers; it happens once in a training."""
+direction, and a lost peer is only missing in the mean. The tour has as many hops as there are peers; it happens once in a training.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +23,21 @@ from grapevine.wire.encoding import Encoding, Number
 
 #: Begins each message, and distinguishes it from those of a broadcast.
 PREFIX: Final = b"\xfe"
-#: The elements of a piece, and how many pieces travel at a time.
+#: The elements of a piece, and how many pieces are sent at a time.
 PIECE, WINDOW = 1 << 15, 16
-#: A peer works on at most so many requests.
+#: A peer works on at most this many requests.
 MAX_REQUESTS: Final = 16 * WINDOW
 
 
 class Request(NamedTuple):
-    """sum: add up this piece of the models after `round` rounds. put: store the piece of the mean that follows. get: return that of the
-    finished mean. left: the peers that the tour has not reached yet."""
+    """A request for one piece of the mean model.
+
+    sum: sum this piece of the models after `round` rounds. put: store the piece of the mean that follows. get: return that of the finished
+    mean.
+
+    Attributes:
+        left: The peers that the tour has not reached yet.
+    """
 
     number: Number
     kind: Literal["sum", "put", "get"]
@@ -40,7 +47,11 @@ class Request(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """reached: the peers that have carried out the request; none: it has failed."""
+    """The answer to a `Request`.
+
+    Attributes:
+        reached: The peers that have executed the request; none: it has failed.
+    """
 
     number: Number
     reached: tuple[Number, ...]
@@ -56,10 +67,17 @@ def checksum(vector: Tensor) -> int:
 
 
 class MeanModel:
-    """The mean for one peer. size: d. read: returns a copy of a piece of its model, after so many rounds if possible.
-    timeout: for a reply, in seconds.
+    """The mean for one peer.
 
-    received: the memory for the pieces that `put` or `fetch` bring. mean: the last finished one."""
+    Args:
+        size: d.
+        read: Returns a copy of a piece of its model, after this many rounds if possible.
+        timeout: For a reply, in seconds.
+
+    Attributes:
+        received: The memory for the pieces that `put` or `fetch` bring.
+        mean: The last finished one.
+    """
 
     def __init__(
         self,

@@ -55,7 +55,7 @@ TRAINER_SECONDS = 10.0
 AFTER_ALL_ROUNDS = 1 << 62
 #: If the link to a peer is lost, how long to wait for the record in which that peer announces its exit.
 GOODBYE_SECONDS = 2.0
-#: After its time limit, a peer with an old model waits so long until the others end the training, because their clocks differ.
+#: After its time limit, a peer with an old model waits this long until the others end the training, because their clocks differ.
 OLD_MODEL_SECONDS = 5.0
 #: A function that builds the parts of a peer. Its last argument is a function that the trainer calls after each chunk.
 MakeParts = Callable[[Config, int, Callable[[ChunkEvent], None]], Parts]
@@ -64,10 +64,14 @@ MakeParts = Callable[[Config, int, Callable[[ChunkEvent], None]], Parts]
 class Peer(BasePeer):
     """A peer whose model an algorithm changes, round after round. Its trainer computes for a task or is a script.
 
-    make_transport: may use `parts` of its argument too.
-    begins: whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
-    has_reached_limit: whether a limit for rounds, samples or seconds has ended the training.
-    newer_peer: after the training, the peer with the newest model if this one has missed steps, for instance because it rested."""
+    Args:
+        make_transport: May use `parts` of its argument too.
+        begins: Whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
+
+    Attributes:
+        has_reached_limit: Whether a limit for rounds, samples or seconds has ended the training.
+        newer_peer: After the training, the peer with the newest model if this one has missed steps, for instance because it was idle.
+    """
 
     _joining: JoiningWithState
 
@@ -144,7 +148,9 @@ class Peer(BasePeer):
     async def run(self, address_book: AddressBook, *, linger: bool = False) -> PeerSummary:
         """Join the run, train until a limit or a call of `request_stop`, and leave the run. Raises Fatal.
 
-        linger: whether the peer stays reachable after its last round until `request_stop`, so that others can fetch the final model."""
+        Args:
+            linger: Whether the peer stays reachable after its last round until `request_stop`, so that others can fetch the final model.
+        """
         control = self.control
         async with self._running():
             await self._evaluation.prepare()
@@ -323,7 +329,7 @@ class Peer(BasePeer):
             self._fail(Fatal(ExitCode.NONFINITE, f"{name}: {why}; lower --lr or check the data"))
         self.control.state_changed.set()
 
-    # the model and the figures
+    # the model and the statistics
 
     def final_model(self) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Return (the parameters [d], the integer buffers by name) of the trained model. Call this after the end of the training."""

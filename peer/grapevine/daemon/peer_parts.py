@@ -90,13 +90,14 @@ class RoundTrainer(Protocol):
 class Parts:
     """The parts of a peer, except for the transport.
 
-    task: None if the training loop is a script of the user.
-    trainer_kind: whether a thread or a process computes the gradients.
-    fingerprint: a hash of the names, shapes and dtypes in the model. It must be equal on all peers.
-    integers: the integer buffers of the model in the trainer, by name.
-    data: the training set. None if another process computes the gradients, because then only that process may read the data.
-    min_samples: how many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
-    shapes: of the trained parameters of a task.
+    Attributes:
+        task: None if the training loop is a script of the user.
+        trainer_kind: Whether a thread or a process computes the gradients.
+        fingerprint: A hash of the names, shapes and dtypes in the model. It must be equal on all peers.
+        integers: The integer buffers of the model in the trainer, by name.
+        data: The training set. None if another process computes the gradients, because then only that process may read the data.
+        min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
+        shapes: The shapes of the trained parameters of a task.
     """
 
     task: Task | None
@@ -124,9 +125,13 @@ def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **
 
 
 def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:
-    """Build the parts of a peer. notify: a function that the trainer calls after each chunk.
+    """Build the parts of a peer.
 
-    Raises ConfigError, TopologyError, TaskError, PartitionError or StragglerError. Each message is one sentence."""
+    Raises ConfigError, TopologyError, TaskError, PartitionError or StragglerError. Each message is one sentence.
+
+    Args:
+        notify: A function that the trainer calls after each chunk.
+    """
     if peer >= config.peers:
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
     task = load_task(config.task, check=False)
@@ -168,8 +173,9 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
 def warm_up(config: Config, parts: Parts) -> None:
     """Compute the gradient of one chunk and one step of the optimizer, and discard the results. The peer does not change.
 
-    The first calls of torch functions are slow. Without this, they would delay the first round.
-    If another process computes the gradients, this function only makes the step. That process computes a first chunk itself."""
+    The first calls of torch functions are slow. Without this, they would delay the first round. If another process computes the gradients,
+    this function only runs the step. That process computes a first chunk itself.
+    """
     if parts.task is None:
         return  # the training loop is a script in another process
     # Only the process that computes the gradients needs the GPU.

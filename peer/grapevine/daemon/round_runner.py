@@ -1,6 +1,7 @@
-"""Runs the rounds of a real peer. It carries out the actions of the `Host` (protocols/gossip/host.py) with the trainer and the transport.
+"""Runs the rounds of a real peer. It executes the actions of the `Host` (protocols/gossip/host.py) with the trainer and the transport.
 
-The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond."""
+The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond.
+"""
 
 from __future__ import annotations
 
@@ -66,8 +67,10 @@ SHOWN_WAIT_SECONDS: Final = 1.0
 class Master:
     """The main copy of the model, which the updates of the algorithm change.
 
-    lock: hold it to use the algorithm, or to read the model from another thread. rounds: how many rounds the model `params` [d]
-    contains."""
+    Attributes:
+        lock: Hold it to use the algorithm, or to read the model from another thread.
+        rounds: How many rounds the model `params` [d] contains.
+    """
 
     params: Tensor
     lock: threading.Lock
@@ -75,7 +78,7 @@ class Master:
 
 
 class BatchSharing(Protocol):
-    """Divides each batch among the peers and all-reduces their gradients (`TaskSteps`)."""
+    """Shards each batch across the peers and all-reduces their gradients (`TaskSteps`)."""
 
     def part(self, num_samples: int) -> slice: ...
 
@@ -85,8 +88,13 @@ class BatchSharing(Protocol):
 class RoundRunner:
     """Runs the rounds of one peer, one after the other. It is the `Driver` of its host.
 
-    catch_up: carries out the action of this name. totals, exchanges: statistics of the finished rounds and exchanges.
-    task_steps: makes the steps together with the other peers if they share the batches of a task; otherwise None."""
+    Args:
+        catch_up: Executes the action of this name.
+
+    Attributes:
+        totals, exchanges: Statistics of the finished rounds and exchanges.
+        task_steps: Runs the steps together with the other peers if they share the batches of a task; otherwise None.
+    """
 
     def __init__(
         self,
@@ -151,7 +159,9 @@ class RoundRunner:
     async def resume(self, round: int, state: tuple[int, Tensor] | None = None) -> None:
         """Continue the training at the start of this round, for instance with the state of a checkpoint or of another peer.
 
-        state: (the number of samples in all updates of the cluster so far, the model [d]). None: keep the present state."""
+        Args:
+            state: (the number of samples in all updates of the cluster so far, the model [d]). None: keep the current state.
+        """
 
         def take_over() -> None:
             with self.master.lock:
@@ -242,7 +252,7 @@ class RoundRunner:
     # actions
 
     async def _carry_out(self, action: Action) -> object:
-        """Carry out an action of the host, and return its result."""
+        """Execute an action of the host, and return its result."""
         control, trainer, round = self._control, self._trainer, self._control.round
         match action:
             case Advance():
@@ -299,7 +309,7 @@ class RoundRunner:
             self._exchanges_changed.set()
 
     def _take_part(self, effect: ComputePart) -> Accumulated | None:
-        """Give the trainer this peer's part of a shared batch. If the part is empty, return its result instead."""
+        """Give the trainer this peer's shard of a batch. If the shard is empty, return its result instead."""
         assert self.task_steps is not None
         part = self.task_steps.part(effect.num_samples)
         if part.stop <= part.start:

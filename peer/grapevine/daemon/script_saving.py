@@ -13,7 +13,7 @@ from grapevine.options.request import CHECKPOINT_SECONDS, ClusterRequest
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import print_notice
 
-#: The pause between two checkpoints is at least so many times as long as the last one took: by default, and with `--checkpoint-every`.
+#: The pause between two checkpoints is at least this many times as long as the last one took: by default, and with `--checkpoint-every`.
 COST, CHOSEN_COST = 20.0, 2.0
 #: Of the hosts that share a folder, one keeps writing. Another one takes over if the newest checkpoint is this many pauses old.
 TAKEOVER_PAUSES: Final = 1.5
@@ -53,7 +53,10 @@ class ScriptSaver:
     def save(self, header: files.Header, write: Write | None, seconds: float, *, is_final: bool) -> None:
         """Call `write` on a thread, unless the folder has a recent checkpoint. A failure only prints a warning.
 
-        write: None if the script could not save its state. seconds: how long the script took to save it."""
+        Args:
+            write: None if the script could not save its state.
+            seconds: How long the script took to save it.
+        """
         before, events = self._writing, asyncio.get_running_loop()
 
         async def run() -> None:

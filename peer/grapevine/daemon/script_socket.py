@@ -27,7 +27,11 @@ class ScriptSocket:
     def listen(
         self, decode: Callable[[bytes], M], on_message: Callable[[M], object], on_end: Callable[[], object]
     ) -> None:
-        """Read the messages of the script from now on. on_end: called if the script has ended; it must call `close`."""
+        """Read the messages of the script from now on.
+
+        Args:
+            on_end: Called if the script has ended; it must call `close`.
+        """
 
         def read() -> None:
             try:
@@ -46,7 +50,11 @@ class ScriptSocket:
                 self._connection.send_bytes(data)
 
     def close(self, writer: Executor | None = None) -> None:
-        """writer: a thread that may be inside `write`. It closes the descriptor afterwards."""
+        """Close the connection.
+
+        Args:
+            writer: A thread that may be inside `write`. It closes the descriptor afterwards.
+        """
         if self.is_closed:
             return
         self.is_closed = True

@@ -14,7 +14,7 @@ from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
 from grapevine.protocols.gossip.coordination import Status
 from grapevine.protocols.shared_calls.messages import START
 
-#: The time left follows from so many last changes of the progress. A script reports at most one in a second.
+#: The time left follows from this many last changes of the progress. A script reports at most one in a second.
 NUM_CHANGES: Final = 120
 
 

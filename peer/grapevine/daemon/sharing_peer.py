@@ -1,4 +1,4 @@
-"""The peer of a script that shares its calls or splits its loader. The script has the model, so the peer only reports its steps."""
+"""The peer of a script that uses the default engine or loader sharding. The script has the model, so the peer only reports its steps."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from grapevine.transport.base import Transport
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
-#: The steps of so many seconds are reported together, so that short steps cost no time.
+#: The steps of this many seconds are reported together, so that short steps cost no time.
 REPORT_SECONDS: Final = 0.1
 
 
 class SharingPeer(BasePeer):
-    """Set `control.stepping` and `control.calling` before `run`. In the figures, the number of the round is that of the step."""
+    """Set `control.stepping` and `control.calling` before `run`. In the statistics, the number of the round is that of the step."""
 
     is_elastic = True
 
@@ -69,7 +69,7 @@ class SharingPeer(BasePeer):
         return self.summary()
 
     async def _report_steps(self) -> None:
-        """Add the steps of the script to the figures until the peer must stop."""
+        """Add the steps of the script to the statistics until the peer must stop."""
         control, totals = self.control, self.totals
         origin = began = time.monotonic()
         first_step = 0

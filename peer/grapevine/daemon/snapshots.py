@@ -43,10 +43,15 @@ SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
 class Snapshots:
     """The snapshots of one peer. Methods that load one raise BadSnapshot if it does not fit, and leave the state unchanged.
 
-    seconds: returns how long this process has trained. seconds_before: the duration of the training before this process started.
-    max_bytes: the maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
-    optimizer_state: for a script, as in `ScriptLink`.
-    has_common_optimizer: whether the optimizers of all peers have the same state."""
+    Args:
+        seconds: Returns how long this process has trained.
+
+    Attributes:
+        seconds_before: The duration of the training before this process started.
+        max_bytes: The maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
+        optimizer_state: For a script, supplies the part of a snapshot that holds the script's state.
+        has_common_optimizer: Whether the optimizers of all peers have the same state.
+    """
 
     def __init__(
         self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
@@ -86,7 +91,11 @@ class Snapshots:
         return await self._requests[-1]
 
     async def between_rounds(self, checkpoints: Checkpointing, *, is_last: bool) -> None:
-        """Answer the waiting calls of `next`, and write a checkpoint if one is due. is_last: whether the training ends now."""
+        """Answer the waiting calls of `next`, and write a checkpoint if one is due.
+
+        Args:
+            is_last: Whether the training ends now.
+        """
         round, round_seconds = self._runner.master.rounds, self._runner.totals.typical_round_seconds
         if is_last:
             await checkpoints.finish()
@@ -114,9 +123,11 @@ class Snapshots:
                 request.set_result(packed)
 
     async def take(self, *, with_edges: bool = False) -> Tensor:
-        """Return a snapshot of the present state, as bytes [n]. Call this between two rounds. Raises BadSnapshot.
+        """Return a snapshot of the current state, as bytes [n]. Call this between two rounds. Raises BadSnapshot.
 
-        with_edges: whether to include the state of the links, which only a later process of the same peer can use."""
+        Args:
+            with_edges: Whether to include the state of the links, which only a later process of the same peer can use.
+        """
         algorithm = self._parts.algorithm
         of_script = None if self.optimizer_state is None else await self.optimizer_state(with_edges)
 
@@ -151,7 +162,7 @@ class Snapshots:
         return await asyncio.to_thread(unpack, packed)
 
     async def catch_up(self, action: CatchUp) -> bool:
-        """Carry out the action of a ring, and return its result. Raises Fatal if the copy takes too long."""
+        """Execute the action of a ring, and return its result. Raises Fatal if the copy takes too long."""
         if not action.sources:
             await self._runner.resume(action.round)
             return True
@@ -245,7 +256,9 @@ class Snapshots:
     ) -> None:
         """Load the state of the algorithm and of the optimizer. All values are checked first, so either all or none are loaded.
 
-        integers: the buffers of the model that must be loaded too; None: load no state of the algorithm."""
+        Args:
+            integers: The buffers of the model that must be loaded too; None: load no state of the algorithm.
+        """
         algorithm = self._parts.algorithm
         with self._runner.master.lock:
             if snapshot.fingerprint != self._parts.fingerprint or not _fits(snapshot.model, algorithm.state.params):

@@ -1,7 +1,6 @@
-"""Makes the steps of a task together with the other peers. Each of them computes a part of every batch (protocols/shared_batches).
+"""Runs the steps of a task together with the other peers. Each of them computes a shard of every batch (protocols/shared_batches).
 
-`TaskSteps` connects the round of the algorithm `shared-batch` with the protocol. It does for a task what `LoopLink` does for a
-script.
+`TaskSteps` connects the round of the algorithm `shared-batch` with the protocol. It does for a task what `LoopLink` does for a script.
 """
 
 from __future__ import annotations
@@ -35,10 +34,16 @@ START: Final = Origin()
 class TaskSteps:
     """The training loop of a task, from the view of `StepDriver`. All methods run on the event loop.
 
-    has_common_data: whether all peers have the same data. Only then can a peer rest, or compute the rows of a straggler.
-    min_samples: as in `Parts`. ratio: of `--compress`, or 0. shapes: of the parameters.
-    is_local: whether all peers are processes of this computer, without an emulated network.
-    has_ended: whether the training is complete, because another peer has reached its limit."""
+    Args:
+        has_common_data: Whether all peers have the same data. Only then can a peer go idle, or compute the samples of a straggler.
+        min_samples: The smallest batch that the model accepts.
+        ratio: The compression ratio of `--compress`, or 0.
+        shapes: The shapes of the parameters.
+        is_local: Whether all peers are processes of this host, without an emulated network.
+
+    Attributes:
+        has_ended: Whether the training is complete, because another peer has reached its limit.
+    """
 
     def __init__(
         self,
@@ -81,7 +86,10 @@ class TaskSteps:
     async def begin(self, num_machines: int, *, is_late: bool) -> None:
         """Wait until the steps begin, or until this peer has copied the state of another one.
 
-        num_machines: how many peers begin together. is_late: whether the others train already."""
+        Args:
+            num_machines: How many peers begin together.
+            is_late: Whether the others train already.
+        """
         self._steps.start_with(num_machines)
         self._stepping.begin("", None if is_late else START)
         while not self._has_begun:
@@ -95,9 +103,14 @@ class TaskSteps:
         return self._steps.part(num_samples)
 
     async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows:
-        """Add up the gradients of all peers for this step. part, seconds: what this peer has computed, and how long that took.
+        """All-reduce the gradients of all peers for this step.
 
-        Raises Superseded if this peer has copied the state of another one instead, and Stopped at the end of the training."""
+        Args:
+            part, seconds: What this peer has computed, and how long that took.
+
+        Raises:
+            Superseded: If this peer has copied the state of another one instead, and Stopped at the end of the training.
+        """
         vector, self._done = effect.gradient, None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
         gradient = self._steps.task_gradient(effect.weight, part.num_samples, seconds, vector.numel(), num_exact)
@@ -132,11 +145,11 @@ class TaskSteps:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the others make steps that this peer does not have yet, because it rests or is late."""
+        """Whether the others run steps that this peer does not have yet, because it is idle or is late."""
         return not self._steps.is_member or self._steps.num_steps > self._steps.next_step + 1
 
     def newer_peer(self) -> int | None:
-        """Return the peer with the newest model, also if it has left. Return None if this peer lacks at most the present step."""
+        """Return the peer with the newest model, also if it has left. Return None if this peer lacks at most the current step."""
         rounds = {peer: held.member.round for peer, held in self._control.coordination.members.held.items()}
         ahead = [peer for peer in rounds if rounds[peer] > self._runner.master.rounds + 1]
         if not ahead and self.is_behind and self._steps.plan is not None:  # a record can be a second old
@@ -144,7 +157,7 @@ class TaskSteps:
         return max(ahead, key=lambda peer: rounds.get(peer, 0), default=None)
 
     async def _wait(self) -> None:
-        """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't take part."""
+        """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't participate."""
         if self._done is None and self._state is None and not self.has_ended and self._fatal is None:
             self._control.state_changed.clear()
             self._runner.host.check_stop()

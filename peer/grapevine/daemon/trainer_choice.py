@@ -79,11 +79,11 @@ def make_gradient_worker(
 
 
 def num_cores(config: Config, peer: int) -> int:
-    """Return how many cores a peer uses for its gradients: its part of the cores of this machine, or OMP_NUM_THREADS."""
+    """Return how many cores a peer uses for its gradients: its share of this host's cores, or OMP_NUM_THREADS."""
     if (given := os.environ.get("OMP_NUM_THREADS", "")).isdecimal():
         return max(int(given), 1)
     hosts = [address.rpartition(":")[0] for address in config.addresses]
-    # `grapevine up` gives no addresses, and runs all peers on this machine.
+    # `grapevine up` gives no addresses, and runs all peers on this host.
     num_peers = hosts.count(hosts[peer]) if hosts else config.peers
     return max(available_cores() // num_peers, 1)
 
@@ -100,9 +100,13 @@ def available_cores() -> int:
 def trainer_kind(config: Config, peer: int, num_elements: int, *, has_workers: bool = False) -> TrainerKind:
     """Return whether a thread or a process computes the gradients of a model with this number of elements.
 
-    has_workers: whether worker processes of a DataLoader read the data. The DataLoader forks them, which is not safe in a process with
-    threads. So `auto` then chooses a process for any size.
-    Raises ConfigError if this system does not support `--trainer process`."""
+    Args:
+        has_workers: Whether worker processes of a DataLoader read the data. The DataLoader forks them, which is not safe in a process with
+            threads. So `auto` then chooses a process for any size.
+
+    Raises:
+        ConfigError: If this system does not support `--trainer process`.
+    """
     if config.trainer == "process" and (why := _unsupported_system()):
         raise ConfigError(f"--trainer: {why}; use thread")
     if config.trainer != "auto":

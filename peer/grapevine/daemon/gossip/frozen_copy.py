@@ -24,9 +24,9 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerUnreachable
 from grapevine.wire.encoding import Encoding
 
-#: A piece ends after so many bytes or weights. The list of checksums has at most so many bytes.
+#: A piece ends after this many bytes or weights. The list of checksums has at most this many bytes.
 PIECE_BYTES, PIECE_WEIGHTS = 64 << 20, 1000
-#: A script has at most so many open requests. A peer whose request is refused repeats it.
+#: A script has at most this many open requests. A peer whose request is refused repeats it.
 MAX_OPEN: Final = 8
 
 
@@ -38,7 +38,7 @@ _LIST: Final = Encoding[_Listed](_Listed)
 
 
 def differing(own: Sequence[Weight], other: Sequence[Weight]) -> list[tuple[int, int]]:
-    """Return the places in both lists of the weights to copy. Several models can have the same names, so equal weights pair first."""
+    """Return the indices in both lists of the weights to copy. Several models can have the same names, so equal weights pair first."""
     unpaired = defaultdict[str, list[int]](list)
     for j, weight in enumerate(other):
         unpaired[weight.name].append(j)
@@ -52,7 +52,11 @@ def differing(own: Sequence[Weight], other: Sequence[Weight]) -> list[tuple[int,
 
 
 class FrozenCopy:
-    """timeout: how long a script may need for its reply, in seconds."""
+    """Copies frozen weights between this peer's script and its neighbours.
+
+    Args:
+        timeout: How long a script may need for its reply, in seconds.
+    """
 
     def __init__(self, script: ScriptConnection, control: ControlLinks, model: Model, timeout: float) -> None:
         self._script, self._control, self._timeout = script, control, timeout

@@ -40,14 +40,22 @@ from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.training.trainer import ChunkEvent
 from grapevine.transport.base import Transport
 
-#: How often the peer checks whether the number of machines has changed, in seconds.
+#: How often the peer checks whether the number of peers has changed, in seconds.
 COUNT_SECONDS: Final = 0.25
 
 
 class GossipPeer(Peer):
-    """model: describes the vector [d] with the first weights of the script. is_stopped: returns whether the user has stopped the script.
+    """Runs gossip rounds with a script as the trainer.
 
-    before_leaving: awaited when the script has ended. is_complete: whether it has ended normally. left: the reply to its end."""
+    Args:
+        model: Describes the vector [d] with the first weights of the script.
+        is_stopped: Returns whether the user has stopped the script.
+
+    Attributes:
+        before_leaving: Awaited when the script has ended.
+        is_complete: Whether it has ended normally.
+        left: The reply to its end.
+    """
 
     def __init__(
         self,
@@ -179,7 +187,7 @@ class GossipPeer(Peer):
             self._script.send(self.left)
 
     async def _report_others(self) -> None:
-        """Send the number of other machines to the script whenever it changes, and count what is missing. Never returns."""
+        """Send the number of other peers to the script whenever it changes, and count what is missing. Never returns."""
         await self._has_started.wait()
         coordination = self.control.coordination
         before = coordination.ready()
@@ -190,7 +198,7 @@ class GossipPeer(Peer):
                 self._script.send(Others(len(now) - 1, coordination.departure(before)))
             before = now
 
-    # the figures
+    # the statistics
 
     def _advance(self, advanced: Advanced) -> None:
         self._advanced = advanced

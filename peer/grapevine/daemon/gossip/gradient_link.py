@@ -1,6 +1,8 @@
 """Connects a script that exchanges gradients with the rounds of its peer.
 
-The script sends an `Offer` with each gradient. It gets a sum only while a round is open, so it still waits when a checkpoint is due."""
+The script sends an `Offer` with each gradient. It gets a reduced gradient only while a round is open, so it still waits when a checkpoint
+is due.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ class GradientLink(ScriptLink):
 
     @property
     def is_skipping(self) -> bool:
-        if self.has_ended:  # the sums of later steps do not concern it
+        if self.has_ended:  # the reduced gradients of later steps do not concern it
             return self._has_ended_skipping
         return self.last.steps < self._trainer.position or self._trainer.log.is_stale or self._is_over
 

@@ -1,7 +1,8 @@
-"""Non-blocking ring all-reduce (protocols/gossip/algorithms/ring_all_reduce.py) for scripts, which make the optimizer's step themselves.
+"""Non-blocking ring all-reduce (protocols/gossip/algorithms/ring_all_reduce.py) for scripts, which run the optimizer step themselves.
 
-The daemon of a straggler takes part without asking its script. So a round begins with a small sum of headers, from which all learn the step
-and the parameters. Then each peer adds what its script has finished, and appends the mean to its log (gradient_log.py)."""
+The daemon of a straggler participates without asking its script. So a round begins with a small all-reduce of headers, from which all learn
+the step and the parameters. Then each peer adds what its script has finished, and appends the mean to its log (gradient_log.py).
+"""
 
 from __future__ import annotations
 
@@ -36,13 +37,13 @@ from grapevine.wire.compression import FP32, WireFormat
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import RoundPlan
 
-#: Weights that differ by a smaller fraction are equal. Unlike devices round differently, but with one gradient that does not grow.
+#: Weights that differ by a smaller fraction are equal. Heterogeneous devices round differently, but with one gradient that does not grow.
 DRIFT: Final = 1e-4
 #: If many small sites have a batch in the same round, their sum is at most this many times as large as their mean.
 MAX_SCALE: Final = 4.0
-#: The settings of an optimizer have at most so many bytes.
+#: The settings of an optimizer have at most this many bytes.
 MAX_SETTINGS: Final = 1 << 20
-#: The buffers and codecs for so many optimizers are kept.
+#: The buffers and codecs for this many optimizers are kept.
 NUM_KEPT: Final = 4
 
 
@@ -69,9 +70,15 @@ _FACTORS: Final = _Factors(WireDtype("int8"))
 
 
 class _Header(NamedTuple):
-    """high, low: the digits of the step for which a script waits; 0: none. length: of its settings. stride, marks: as in `Offer`.
+    """The metadata that each member contributes at the start of a round.
 
-    freezes: whether its script asks to freeze BatchNorm, or the ring has decided that before."""
+    Attributes:
+        high, low: The digits of the step for which a script waits; 0: none.
+        length: The size of its optimizer settings.
+        stride: Its site contributes a batch to one in this many steps.
+        marks: Sampled weights and tensor norms, which reveal diverged replicas.
+        freezes: Whether its script asks to freeze BatchNorm, or the ring has decided that before.
+    """
 
     is_stale: float
     high: float = 0
@@ -95,13 +102,20 @@ class _Header(NamedTuple):
 
 
 class GradientRing(RingAllReduce):
-    """shapes: of the slots. ratio: of `--compress`, or 0.
+    """All-reduces the gradients of scripts over a ring.
 
-    request: the offer and the slots of a script that waits for a sum. source: after a round, the peer whose state this one must copy.
-    has_drifted: whether that was ever because of other weights."""
+    Args:
+        shapes: The shapes of the slots.
+        ratio: The compression ratio of `--compress`, or 0.
+
+    Attributes:
+        request: The offer and the slots of a script that waits for a reduced gradient.
+        source: After a round, the peer whose state this one must copy.
+        has_drifted: Whether that was ever because of other weights.
+    """
 
     def __init__(self, state: PeerState, shapes: Shapes, ratio: float, pending: Pending, log: SumLog) -> None:
-        super().__init__(replace(state, params=zeros(0)))  # its sums have other sizes than the model
+        super().__init__(replace(state, params=zeros(0)))  # its all-reduces have other sizes than the model
         self.state = state
         self.request: tuple[Offer, list[int]] | None = None
         self.source: int | None = None
@@ -117,7 +131,10 @@ class GradientRing(RingAllReduce):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the script needs another round. One that has missed sums first skips up to the newest, unless its data are private."""
+        """Whether the script needs another round.
+
+        One that has missed reduced gradients first skips up to the newest, unless its data are private.
+        """
         needs_copy = self._log.is_stale and self.state.different_data
         return (request := self.request) is not None and (needs_copy or request[0].key > self._log.newest)
 
@@ -179,7 +196,7 @@ class GradientRing(RingAllReduce):
         return dict(zip(members, headers, strict=True)), wanted.nonzero()[:, 0].tolist(), int(count)
 
     def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header]) -> None:
-        """Set `source` if the script has missed sums, or has other weights than the first of the largest sites."""
+        """Set `source` if the script has missed reduced gradients, or has other weights than the first of the largest sites."""
         peer, first = self.state.peer, min(waiting, key=lambda j: waiting[j].stride, default=None)
         if headers[peer].is_stale and self.request is not None:
             self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
@@ -241,7 +258,7 @@ class GradientRing(RingAllReduce):
         codec.read_second(second, tensors, is_finite=True)
 
     def _sum(self, tensors: list[Tensor], wire: WireFormat = FP32) -> Effects[list[Tensor]]:
-        """Replace tensors by their sums over the ring, and return them."""
+        """All-reduce tensors in place over the ring, and return them."""
         if size := sum(sizes := [each.numel() for each in tensors]):
             # The ring appends a count. With this padding, shards begin at a block, and settings of another length fit too.
             padding = -(size + 1) % (FINE_BLOCK * len(self._view.members))

@@ -1,7 +1,8 @@
-"""A script as the trainer of `GradientRing`. It hands over each gradient, and gets the sums of the log.
+"""A script as the trainer of `GradientRing`. It hands over each gradient, and gets the reduced gradients of the log.
 
 Only the script has the current weights. The daemon's model is that of the state which the script has saved last. A snapshot has this state
-and the sums after it. All methods that use vectors run through `RoundRunner.off_loop`."""
+and the reduced gradients after it. All methods that use vectors run through `RoundRunner.off_loop`.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +29,14 @@ MAX_STALENESS: Final = 4
 
 
 class CommonOptimizer(ScriptOptimizer):
-    """moments: the packed state that all optimizers have after the sum `key`. is_new: whether the script has yet to load it.
-    copied: the last sum that has come with it. made: the steps that the script has made or skipped."""
+    """The optimizer state that is identical in all scripts.
+
+    Attributes:
+        moments: The packed state that all optimizers have after the reduced gradient `key`.
+        is_new: Whether the script has yet to load it.
+        copied: The last reduced gradient that has come with it.
+        made: The steps that the script has made or skipped.
+    """
 
     def __init__(self, names: str, pending: Pending, log: SumLog) -> None:
         super().__init__(names)
@@ -51,7 +58,8 @@ class CommonOptimizer(ScriptOptimizer):
                 entries = [read_entry(each, self._pending.sizes) for each in sums]
             case _:
                 raise ValueError("the state of the script is invalid")
-        if entries and step < self.made <= entries[-1].key[0]:  # the script would spend its batches on old sums
+        # the script would spend its batches on old reduced gradients
+        if entries and step < self.made <= entries[-1].key[0]:
             raise ValueError("its script is behind this one")
         super().load_state_dict(saved)
         self.moments, self._log.frozen_at = moments, frozen_at
@@ -64,7 +72,14 @@ class CommonOptimizer(ScriptOptimizer):
 
 
 class GradientTrainer(ScriptTrainer):
-    """model [d]: shared with the script. is_awaited: returns whether it waits for the sum of the open round."""
+    """Passes gradients between a script and the ring all-reduce.
+
+    Args:
+        model: [d] Shared with the script.
+
+    Attributes:
+        is_awaited: Returns whether it waits for the reduced gradient of the open round.
+    """
 
     local_optimizer: CommonOptimizer
 
@@ -77,7 +92,7 @@ class GradientTrainer(ScriptTrainer):
         self.is_awaited: Callable[[], bool] = lambda: False
 
     def hand_over(self, moved: Moved, offer: Offer) -> list[int]:
-        """Add the gradient of the script to those for the next sum. Return its slots."""
+        """Add the gradient of the script to those for the next all-reduce. Return its slots."""
         flags, log, saved = self._flags.tolist(), self.log, self.local_optimizer
         slots = [slot for slot, flag in enumerate(flags) if flag]
         saved.made = moved.steps
@@ -91,7 +106,7 @@ class GradientTrainer(ScriptTrainer):
         return slots
 
     def deliver(self, key: SumKey) -> Sum:
-        """Write a sum of the log into the script's vector."""
+        """Write a reduced gradient of the log into the script's vector."""
         self.local_optimizer.made = key[0]
         if (entry := self.log.take(key)) is None:
             return SKIPPED

@@ -18,13 +18,17 @@ from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.protocols.gossip.effects import Exchange
 from grapevine.wire.compression import WireFormat
 
-#: A received gradient is dropped after so many rounds.
+#: A received gradient is dropped after this many rounds.
 KEPT_ROUNDS: Final = 4
 
 
 @dataclass(slots=True)
 class _Received:
-    """One slot of a neighbour. edge: the weight of this neighbour in the mixing matrix of that round."""
+    """One slot of a neighbour.
+
+    Attributes:
+        edge: The weight of this neighbour in the mixing matrix of that round.
+    """
 
     values: Tensor
     weight: float
@@ -34,16 +38,25 @@ class _Received:
 
 
 class NeighborGradients:
-    """sizes: of the slots. reuses: whether a gradient counts in each step until a newer one arrives, and not only once.
+    """Buffers the gradients that are exchanged with neighbours.
 
-    With different data, a step without a neighbour is biased. With common data, a repeated gradient only adds noise."""
+    With non-IID data, a step without a neighbour is biased. With common data, a repeated gradient only adds noise.
+
+    Args:
+        sizes: The sizes of the slots.
+        reuses: Whether a gradient counts in each step until a newer one arrives, and not only once.
+    """
 
     def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
         self._own, self._wire, self._reuses = Pending(sizes), wire, reuses
         self._received: list[dict[int, _Received]] = [{} for _ in sizes]
 
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
-        """Add a gradient of the script to the next payload. flags: as in `GradientSlots`."""
+        """Add a gradient of the script to the next payload.
+
+        Args:
+            flags: One value for each slot, which is 0 if its `.grad` is None.
+        """
         for slot, flag in enumerate(flags):
             if flag:
                 self._own.add(slot, slots[slot], weight, is_present=flag == PRESENT)

@@ -1,8 +1,9 @@
 """D-PSGD and MATCHA for a script whose optimizer gets the mean gradient of its neighbourhood (option --mix-gradients).
 
 The batch of a round is finished when the script has its gradient. When the closing policy has ended the round, the neighbours exchange the
-gradients that they have. The script then makes its step, and the models are mixed as usual. A straggler does not wait: it uses the
-gradients that have arrived during its step, and its own one travels in the next round. So does that of a second optimizer."""
+gradients that they have. The script then runs its step, and the models are mixed as usual. A straggler does not wait: it uses the gradients
+that have arrived during its step, and its own one is sent in the next round. So does that of a second optimizer.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +27,22 @@ from grapevine.wire.compression import wire_format
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import RoundPlan
 
-#: Without a barrier, a round waits so many seconds for the step of the optimizer. A later one counts in the next round.
+#: Without a barrier, a round waits this many seconds for the step of the optimizer. A later one counts in the next round.
 STEP_SECONDS: Final = 1.0
 
 
 class NeighborTrainer(ScriptTrainer):
-    """waiting: the weight of the gradient with which the script waits for the exchange of this round, or 0."""
+    """A script trainer that also mixes its gradients with those of its neighbours.
+
+    Attributes:
+        waiting: The weight of the gradient with which the script waits for the exchange of this round, or 0.
+    """
 
     def __init__(self, vector: Tensor, model: Model, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(vector, model.names, 1, notify)
         slots, flags = map_slots(Path(model.gradient_path), model.shapes)
-        self._slots, self._flags = slots[:-1], flags[:-1]  # the last slot has the buffers, which travel with the model
+        # the last slot has the buffers, which are sent with the model
+        self._slots, self._flags = slots[:-1], flags[:-1]
         wire = WireDtype.parse(config.wire_dtype or "fp32")
         wire = WireDtype("int8") if wire.keeps_replicas else wire  # top-k would need error feedback
         self.gradients = NeighborGradients(

@@ -10,12 +10,17 @@ from grapevine.channel.messages import Left
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.gossip.script_end import CHECK_SECONDS, STUCK_SECONDS, other_loops
 
-#: A script that has ended waits so many seconds for the checksums of the others. One that ends later still makes the comparison.
+#: A script that has ended waits this many seconds for the checksums of the others. One that ends later still makes the comparison.
 COMPARE_SECONDS: Final = 5.0
 
 
 class PhaseEnd:
-    """ended: the message of the script, if it has the mean model. num_next: how many peers begin the next phase."""
+    """Coordinates the end of a phase with the other peers.
+
+    Attributes:
+        ended: The message of the script, if it has the mean model.
+        num_next: How many peers begin the next phase.
+    """
 
     def __init__(self, control: ControlLinks) -> None:
         self.ended: Ended | None = None

@@ -16,15 +16,18 @@ from grapevine.channel.messages import Advanced, Interrupt, Saved
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.daemon.script_socket import ScriptSocket
 
-#: At the end, the daemon waits so many seconds until the script closes the connection, so that it can read the last message.
+#: At the end, the daemon waits this many seconds until the script closes the connection, so that it can read the last message.
 CLOSE_SECONDS: Final = 1.0
 
 
 class ScriptConnection:
     """Reads the messages of a script on the event loop.
 
-    on_advanced: gets its progress. on_saved: gets the state of its optimizers or None, and the number of its steps.
-    was_interrupted: whether it has sent `Interrupt`."""
+    Attributes:
+        on_advanced: Gets its progress.
+        on_saved: Gets the state of its optimizers or None, and the number of its steps.
+        was_interrupted: Whether it has sent `Interrupt`.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self.was_interrupted = False

@@ -24,9 +24,9 @@ from grapevine.protocols.gossip.scripts.lockstep import LEAD
 
 #: The pause between two checks of the records.
 CHECK_SECONDS: Final = 0.05
-#: A peer waits at most so many seconds, plus a typical round, until it has finished the last round of the others.
+#: A peer waits at most this many seconds, plus a typical round, until it has finished the last round of the others.
 ROUND_SECONDS: Final = 2.0
-#: A script that has ended waits at most so long for the next step of another one, which may evaluate its model meanwhile.
+#: A script that has ended waits at most this long for the next step of another one, which may evaluate its model meanwhile.
 STUCK_SECONDS: Final = 3600.0
 
 
@@ -38,9 +38,15 @@ def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
 
 
 class ScriptEnd:
-    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`.
+    """Averages the models of all scripts at the end of each training loop.
 
-    of_script: if the scripts exchange gradients, the vector into which this one writes its model at the end of a loop."""
+    Args:
+        has_one_model: Whether all peers have the same model after a round.
+        publish: Changes fields in this peer's `LoopProgress`.
+
+    Attributes:
+        of_script: If the scripts exchange gradients, the vector into which this one writes its model at the end of a loop.
+    """
 
     def __init__(
         self,
@@ -119,7 +125,7 @@ class ScriptEnd:
         self._adopt(newest.mean, mean, newest.checksum, newest.began)
 
     async def _read(self, place: slice, round: int) -> Tensor:
-        """Rounds go on while a straggler makes steps, so a piece must not be read during the mixing."""
+        """Rounds go on while a straggler runs steps, so a piece must not be read during the mixing."""
         master = self._runner.master
 
         def copy() -> Tensor:
@@ -145,7 +151,7 @@ class ScriptEnd:
         self._publish(mean=number, checksum=checksum, began=began)
 
     async def _reach(self, round: int) -> None:
-        """Wait until this peer has finished so many rounds. All calls for the same round have one deadline."""
+        """Wait until this peer has finished this many rounds. All calls for the same round have one deadline."""
         seconds = ROUND_SECONDS + self._runner.totals.typical_round_seconds
         self._gives_up_at = {round: self._gives_up_at.get(round, self._events.time() + seconds)}
         until = self._gives_up_at[round]

@@ -1,7 +1,8 @@
 """Connects a script (grapevine/script/gossip) with the rounds of its peer.
 
 The script sends `Moved`, and waits for `Mixed`. It gets this reply at once, unless it has made all steps of the round or has left its
-training loop. `Opened` makes it report after its present step."""
+training loop. `Opened` makes it report after its current step.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +38,14 @@ from grapevine.protocols.gossip.scripts.rates import Rates
 
 log = logging.getLogger("grapevine.peer")
 
-#: The peer updates its `LoopProgress` so many times between two periodic records.
+#: The peer updates its `LoopProgress` this many times between two periodic records.
 UPDATES: Final = 5
-#: A snapshot waits so many seconds for the state of a script that computes, and of one that waits. Then it uses the last state.
+#: A snapshot waits this many seconds for the state of a script that computes, and of one that waits. Then it uses the last state.
 STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
-#: Without common rounds, a peer whose script makes no steps ends a round after so many seconds, so that its model follows the others.
+#: Without common rounds, a peer whose script runs no steps ends a round after this many seconds, so that its model follows the others.
 IDLE_SECONDS: Final = 0.1
-#: The step of a site counts as so long until it is measured. A round may take so many seconds more, because the processor is busy.
+#: The step of a site is assumed to take this long until it is measured. A round may take this many seconds more, because the processor is
+#: busy.
 FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
 #: On a graph, a site applies its weighted steps to its own model, as if it had a larger learning rate. So their weight is limited.
 MAX_OWN_WEIGHT: Final = 2.0
@@ -58,9 +60,15 @@ def as_file(packed: Tensor | None) -> str:
 
 
 class ScriptLink:
-    """is_stopped: returns whether the user has stopped the script.
+    """Serves a script's requests during the gossip rounds.
 
-    last: its last report. share: its part of the batches."""
+    Args:
+        is_stopped: Returns whether the user has stopped the script.
+
+    Attributes:
+        last: Its last report.
+        share: Its shard of the batches.
+    """
 
     def __init__(
         self, script: ScriptConnection, host: Peer, trainer: ScriptTrainer, is_stopped: Callable[[], bool]
@@ -211,7 +219,7 @@ class ScriptLink:
         return displacement_weight(self.progress, other_loops(self._host.control), limit, self._host.config.local_steps)
 
     async def _wait_for_round(self, before: int) -> int:
-        """Give the script the model of a round after this one. Return its number as in `ScriptTrainer.give`; 0: the loop is over."""
+        """Give the script the model of a round after this one. Return the number of rounds opened so far, or 0 if the loop is over."""
         trainer = self._trainer
 
         def give() -> int:
@@ -251,7 +259,7 @@ class ScriptLink:
         return reply._replace(num_stepped=num_stepped if position == reply.position else 0, began_at=saved.began_at)
 
     def _divide(self, others: Mapping[int, LoopProgress]) -> float:
-        """Update `share`. Return this machine's fraction of all samples, if the machines have different batches."""
+        """Update `share`. Return this peer's fraction of all samples, if the peers have different batches."""
         moved = self.last
         if not self._pacing.speed:
             self._publish()
@@ -275,7 +283,7 @@ class ScriptLink:
     # the rounds
 
     def _is_idle(self) -> bool:
-        """Return whether the script makes no steps, and the round should end. Only its last steps may end the rounds of the others."""
+        """Return whether the script runs no steps, and the round should end. Only its last steps may end the rounds of the others."""
         host = self._host
         if self._is_between_loops and self._trainer.has_steps:
             return True
@@ -332,7 +340,11 @@ class ScriptLink:
     # the state of the optimizers
 
     async def optimizer_state(self, is_own: bool) -> Callable[[], dict[str, Any]]:
-        """Return a function for what a snapshot contains of the script. is_own: whether it stays on this machine."""
+        """Return a function for what a snapshot contains of the script.
+
+        Args:
+            is_own: Whether it stays on this peer.
+        """
         if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
             await self._request_state()
         return partial(self._state_for, is_own)

@@ -15,7 +15,7 @@ class ListFrozen(NamedTuple):
 
 
 class SendFrozen(NamedTuple):
-    """Return the frozen weights at these places of the list."""
+    """Return the frozen weights at these indices of the list."""
 
     numbers: tuple[Number, ...]
 
@@ -28,7 +28,12 @@ class SendPhase(NamedTuple):
 
 
 class Absent(NamedTuple):
-    """A script has ended before its first step. name: for people. may_return: whether it has failed, and can be started again."""
+    """A script has ended before its first step.
+
+    Attributes:
+        name: A human-readable name.
+        may_return: Whether it has failed, and can be started again.
+    """
 
     name: str
     may_return: bool

@@ -26,7 +26,11 @@ from grapevine.training.trainer import ChunkEvent
 
 @dataclass(slots=True)
 class _Pending:
-    """The reported steps that the next call of `close` returns. is_full: whether they are all steps of the open round."""
+    """The reported steps that the next call of `close` returns.
+
+    Attributes:
+        is_full: Whether they are all steps of the open round.
+    """
 
     samples: int = 0
     loss_sum: float = 0.0
@@ -36,12 +40,20 @@ class _Pending:
 
 
 class ScriptTrainer:
-    """vector [d]: shared with the script. notify: gets an event for each report.
+    """Turns a script's local steps into one model displacement per round.
 
-    opened: how many rounds have opened. steps: the script has made or skipped so many. position: how many of them are in closed rounds.
-    wants_model: whether the script waits for the next round. `open` then gives it the model, and clears this.
-    is_idle: returns whether the round need not wait for the script. on_change: called from any thread when a round opens or drains.
-    last_step: later steps must not count, because another site has ended there."""
+    Args:
+        vector: [d] Shared with the script.
+        notify: Gets an event for each report.
+
+    Attributes:
+        opened: How many rounds have opened.
+        steps: How many steps the script has run or skipped. `position` counts those in closed rounds.
+        wants_model: Whether the script waits for the next round. `open` then gives it the model, and clears this.
+        is_idle: Returns whether the round need not wait for the script.
+        on_change: Called from any thread when a round opens or drains.
+        last_step: Later steps must not count, because another site has ended there.
+    """
 
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
         self.quota_chunks = quota_chunks
@@ -65,7 +77,9 @@ class ScriptTrainer:
     def add(self, moved: Moved, weight: float, *, is_last: bool) -> bool:
         """Add the change of the script's model, multiplied by a weight. Return False if it is not finite; the script then needs a model.
 
-        is_last: whether the script has made all steps of the open round."""
+        Args:
+            is_last: Whether the script has made all steps of the open round.
+        """
         change = torch.sub(self._vector, self._base, out=self._base)
         if is_valid := is_finite(change):
             if self.has_steps:
@@ -77,7 +91,7 @@ class ScriptTrainer:
         return is_valid
 
     def count(self, moved: Moved, *, is_valid: bool, is_last: bool) -> None:
-        """Add the steps of a report to the figures of the round."""
+        """Add the steps of a report to the statistics of the round."""
         num_steps = max(moved.num_steps, 1)
         self._num_nonfinite = 0 if is_valid else self._num_nonfinite + num_steps
         self._samples["started"] += moved.samples
@@ -141,7 +155,7 @@ class ScriptTrainer:
         return Accumulated(zeros(0), done.samples, len(staleness), done.loss_sum, staleness, reason, self._back)
 
     def hold(self) -> bool:
-        """Let the script report after its present step, and return whether it makes one."""
+        """Let the script report after its current step, and return whether it makes one."""
         self.in_flight = self.is_computing and not self.is_full
         self.on_change()
         return self.in_flight

@@ -15,12 +15,15 @@ from grapevine.members.script_status import representative
 from grapevine.options.config import Config
 from grapevine.protocols.gossip.scripts.missing_sites import MissingSites
 
-#: The steps of a site reach all peers within so many intervals between two periodic records.
+#: The steps of a site reach all peers within this many intervals between two periodic records.
 STALE_INTERVALS: Final = 5
 
 
 class SiteWatch:
-    """If the peers have the same data, no site is ever missing."""
+    """Tracks which sites are missing from a federated run.
+
+    If the peers have the same data, no site is ever missing.
+    """
 
     def __init__(self, config: Config, control: ControlLinks, link: ScriptLink, trainer: ScriptTrainer) -> None:
         self._control, self._link, self._trainer = control, link, trainer
@@ -29,7 +32,7 @@ class SiteWatch:
         self._missing = MissingSites(control.peer, sites, config.local_steps, stale_seconds)
 
     def start(self) -> None:
-        """Begin with the figures of the peer that has trained longest, because this one may be late or restarted."""
+        """Begin with the statistics of the peer that has trained longest, because this one may be late or restarted."""
         self._missing.inherit(self._of_oldest())
         self.update()
 

@@ -1,4 +1,4 @@
-"""Copies the state of another peer for a script that has missed sums of its `GradientRing`, or has other weights."""
+"""Copies the state of another peer for a script that has missed reduced gradients of its `GradientRing`, or has other weights."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ log = logging.getLogger("grapevine.peer")
 
 
 class StateCopy:
-    """timeout: for all attempts together, in seconds. They can fail for as long as the script of the other peer validates."""
+    """Retries copying another peer's state between rounds.
+
+    Args:
+        timeout: For all attempts together, in seconds. They can fail for as long as the script of the other peer validates.
+    """
 
     def __init__(self, ring: GradientRing, snapshots: Snapshots, timeout: float) -> None:
         self._ring, self._snapshots, self._timeout = ring, snapshots, timeout
