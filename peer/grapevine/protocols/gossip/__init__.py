@@ -10,5 +10,6 @@ Besides the terms of docs/reference/glossary.md, its modules use these:
 - Record: what a peer publishes about itself (grapevine/members/records.py).
 - CLOSED message: reports that a peer has finished its batch of a round, or has closed the round (coordination.py).
 - Suspect: a peer that sent nothing before a deadline (grapevine/members/deadlines.py).
-- View: the agreed set of peers that take part in a ring all-reduce (views.py).
-- Origin: the random id of a process in a broadcast (broadcast.py)."""
+- View: the agreed set of peers that participate in a ring all-reduce (views.py).
+- Origin: the random id of a process in a broadcast (broadcast.py).
+"""

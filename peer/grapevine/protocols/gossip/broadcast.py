@@ -6,7 +6,7 @@ Each process chooses a random id, its origin, and numbers its messages 1, 2, 3, 
 order. So one number for each origin describes which messages a process has received (`counts`).
 
 - For each origin, a process chooses one neighbour as its parent, which sends it the messages of that origin. The other neighbours only
-  announce the numbers of their newest messages. So the messages of an origin travel along a tree.
+  announce the numbers of their newest messages. So the messages of an origin are sent along a tree.
 - If a neighbour has announced a message and the parent does not deliver it in time, the neighbour becomes the new parent.
 - If the link to the parent is lost, the process chooses another neighbour, but none of its own children. If only children are left, it
   stops sending them the messages, so that they choose other parents too. Later one of them announces new messages, and becomes the parent.
@@ -24,7 +24,8 @@ number has 8 bytes, big-endian.
     Graft     [3 | origin | number]           request: send all messages of this origin after this number, also future ones
     Prune     [4 | origin]                    request: send no more messages of this origin on this link
     Ack       [5 | number]                    the number of Data frames that have arrived on this link
-    Gap       [6 | origin | number | rank]    the sender does not store this message any more; number 0: the receiver must copy its state"""
+    Gap       [6 | origin | number | rank]    the sender does not store this message any more; number 0: the receiver must copy its state
+"""
 
 from __future__ import annotations
 
@@ -77,7 +78,11 @@ class Ack(NamedTuple):
 
 
 class Rank(NamedTuple):
-    """After a gap, the process with the smaller rank copies the state of the other one. total: how many messages it has applied."""
+    """After a gap, the process with the smaller rank copies the state of the other one.
+
+    Attributes:
+        total: How many messages it has applied.
+    """
 
     total: int
     origin: bytes
@@ -138,12 +143,16 @@ class InvalidFrame(Exception):
 class NeighborState:
     """The state of the broadcast for the link to one neighbour.
 
-    counts: for each origin, the number of the newest message that the neighbour is known to have.
-    grafted: the origins that the neighbour has requested, each with the number of the last message sent. due: those with messages to send.
-    to_announce: the other origins that have new messages.
-    in_flight: (time of sending, bytes) of the messages without an acknowledgement. window: the limit of `bytes_in_flight`.
-    least_delays: the shortest time until an acknowledgement in the last period of DELAY_SECONDS, and in the one since `measured_at`.
-    received, acknowledged: how many messages have arrived from the neighbour, and how many it has acknowledged."""
+    Attributes:
+        counts: For each origin, the number of the newest message that the neighbour is known to have.
+        grafted: The origins that the neighbour has requested, each with the number of the last message sent.
+        due: Those with messages to send.
+        to_announce: The other origins that have new messages.
+        in_flight: (time of sending, bytes) of the messages without an acknowledgement.
+        window: The limit of `bytes_in_flight`.
+        least_delays: The shortest time until an acknowledgement in the last period of DELAY_SECONDS, and in the one since `measured_at`.
+        received, acknowledged: How many messages have arrived from the neighbour, and how many it has acknowledged.
+    """
 
     peer: int
     counts: dict[bytes, int] = field(default_factory=dict)
@@ -171,10 +180,14 @@ class _LateMessage:
 class Broadcast:
     """The protocol of one process. `BroadcastLinks` passes in the events, and sends the frames that `take_frames` returns.
 
-    apply: applies a new message, and returns False if it is invalid. The result may depend only on the bytes of the message and on settings
-    that are equal on all peers.
-    log_bytes: how many bytes of recent messages this process stores for neighbours that lack them.
-    copy_from: the neighbour whose whole state this process must copy (`restore`), or None."""
+    Args:
+        apply: Applies a new message, and returns False if it is invalid. The result may depend only on the bytes of the message and on
+            settings that are equal on all peers.
+        log_bytes: How many bytes of recent messages this process stores for neighbours that lack them.
+
+    Attributes:
+        copy_from: The neighbour whose whole state this process must copy (`restore`), or None.
+    """
 
     def __init__(self, origin: bytes, apply: Callable[[Data], bool], log_bytes: int) -> None:
         self.origin = origin
@@ -321,7 +334,11 @@ class Broadcast:
         self._add(message, link.peer, now)
 
     def _add(self, message: Data, source: int | None, now: float) -> None:
-        """Store a new message, send it to the children, and announce it to the other neighbours. source: None for an own message."""
+        """Store a new message, send it to the children, and announce it to the other neighbours.
+
+        Args:
+            source: None for an own message.
+        """
         origin, number, _ = message
         self.counts[origin] = number
         self._store(message)
@@ -448,7 +465,10 @@ class Broadcast:
 class BroadcastLinks:
     """Connects a `Broadcast` to the links and the clock of a real or a simulated peer.
 
-    send: sends a frame to a neighbour. call_at: calls a function at a time of the clock `now`."""
+    Args:
+        send: Sends a frame to a neighbour.
+        call_at: Calls a function at a time of the clock `now`.
+    """
 
     def __init__(
         self,

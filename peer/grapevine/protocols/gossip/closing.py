@@ -85,7 +85,7 @@ class ClosingPolicy(ABC):
         return None
 
     def observe(self, seconds: float) -> None:  # noqa: B027, only adaptive time-outs need it
-        """Record that any peer has closed the round so many seconds after this peer began it."""
+        """Record that any peer has closed the round this many seconds after this peer began it."""
 
 
 class First(ClosingPolicy):
@@ -161,7 +161,9 @@ class Quorum(ClosingPolicy):
 class Deadline(ClosingPolicy):
     """The round ends when this peer has finished its batch, or after a time-out.
 
-    seconds: the time-out. None: median + mads * MAD of the recent rounds of all peers, as soon as `warm_up` durations are known."""
+    Attributes:
+        seconds: The time-out. None: median + mads * MAD of the recent rounds of all peers, as soon as `warm_up` durations are known.
+    """
 
     seconds: float | None
     mads: float = 4.0
@@ -195,9 +197,14 @@ class Deadline(ClosingPolicy):
 
 class Patient(ClosingPolicy):
     """Another policy, but a peer gives up its round only if it is a straggler: if it needs clearly longer than that policy allows, and than
-    usual. Otherwise a small site would end each round of a large one. In a ring, the others wait for this decision.
+    usual. Otherwise a small site would end each round of a large one.
 
-    usual: returns the seconds that this peer needs for a round, or 0. limit: it keeps a round open for at most so many seconds."""
+    In a ring, the others wait for this decision.
+
+    Args:
+        usual: Returns the seconds that this peer needs for a round, or 0.
+        limit: It keeps a round open for at most this many seconds.
+    """
 
     def __init__(self, policy: ClosingPolicy, usual: Callable[[], float], limit: float) -> None:
         self.needs_every_message, self.closed_sent_at = policy.needs_every_message, policy.closed_sent_at
@@ -229,8 +236,9 @@ class PatientNeighbor(Patient):
 class ClosedRounds:
     """Stores for each other peer the newest round that it is known to have closed. This needs one integer for each peer.
 
-    window: how many rounds another peer can be ahead of this one at most. If a message reports a later round, only the last round of the
-    window is stored. So a wrong message can make this peer skip only a limited number of rounds.
+    Args:
+        window: How many rounds another peer can be ahead of this one at most. If a message reports a later round, only the last round of
+            the window is stored. So a wrong message can make this peer skip only a limited number of rounds.
     """
 
     def __init__(self, window: int) -> None:
@@ -288,7 +296,11 @@ class ClosedRounds:
 
 
 def make_closing(name: str, *, quorum: float = 0.5, seconds: float | None = None) -> ClosingPolicy:
-    """Return the policy with that name, or `none` for algorithms without common rounds. quorum, seconds: options of two of them."""
+    """Return the policy with that name, or `none` for algorithms without common rounds.
+
+    Args:
+        quorum, seconds: Options of two of them.
+    """
     policies: dict[str, ClosingPolicy] = {
         "barrier": Barrier(),
         "first": First(),

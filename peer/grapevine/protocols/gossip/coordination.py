@@ -2,9 +2,10 @@
 
 The daemon and the simulator pass in each event with the time, and a `Sender` for two kinds of control messages:
 
-- Records (members/records.py). From the records and its own links, a peer computes which peers take part in a round, and which it can
+- Records (members/records.py). From the records and its own links, a peer computes which peers participate in a round, and which it can
   reach.
-- CLOSED messages. Peers forward each of them once, or only the first one of each round if the closing policy needs no others."""
+- CLOSED messages. Peers forward each of them once, or only the first one of each round if the closing policy needs no others.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from grapevine_topology import RandomGraphSchedule, Schedule
 
 #: If `receive_closed` returns one of these values, the round may end now, so the host must call `decide`.
 MAY_END_ROUND: Final = ("new", "future")
-#: A neighbour that is more than so many rounds behind has missed CLOSED messages. This peer then sends it the newest ones again.
+#: A neighbour that is more than this many rounds behind has missed CLOSED messages. This peer then sends it the newest ones again.
 STALE_ROUNDS: Final = 2
 
 
@@ -41,7 +42,11 @@ class Sender(Protocol):
     def send_closed(self, peer: int, closed: Closed) -> bool: ...
 
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
-        """Send records of peers, at most MAX_IN_MESSAGE. at_once: False for periodic records, which must not delay other messages."""
+        """Send records of peers, at most MAX_IN_MESSAGE.
+
+        Args:
+            at_once: False for periodic records, which must not delay other messages.
+        """
 
 
 class Status(enum.StrEnum):
@@ -57,11 +62,15 @@ class Status(enum.StrEnum):
 class Coordination:
     """The control protocol of one peer. It is also the `RoundView` that the closing policy reads.
 
-    payload_means_closed: whether a vector of round k proves that its sender has closed round k, and not only the round before.
-    idle: the peers that compute no gradients. No peer waits for them. process, all_train: see `Member` and `Members`.
-    closed_by: the peer that closed the last round first, according to the messages that have arrived.
-    waited_for: the peers for which this peer waited last in the last round, after it had finished its own batch.
-    has_begun: whether another peer trains. is_late: whether the others began without this peer. Both are valid until this peer trains."""
+    Attributes:
+        payload_means_closed: Whether a vector of round k proves that its sender has closed round k, and not only the round before.
+        idle: The peers that compute no gradients. No peer waits for them.
+        process, all_train: See `Member` and `Members`.
+        closed_by: The peer that closed the last round first, according to the messages that have arrived.
+        waited_for: The peers for which this peer waited last in the last round, after it had finished its own batch.
+        has_begun: Whether another peer trains.
+        is_late: Whether the others began without this peer. Both are valid until this peer trains.
+    """
 
     peer: int
     schedule: Schedule
@@ -101,7 +110,7 @@ class Coordination:
     _ring: Mapping[int, tuple[int, ...]] | None = None  # the neighbours of each member of the current view
     # A cache for the round `_view_of`, computed from the records, the links and the suspects.
     _view_of: int = -1
-    _reached: set[int] | None = None  # the peers that take part and are reachable
+    _reached: set[int] | None = None  # the peers that participate and are reachable
     _missing: set[int] | None = None  # the reachable peers that the round waits for
     _connected: set[int] | None = None  # the members that are not lost
 
@@ -132,7 +141,10 @@ class Coordination:
         """Return (the reason to end the round now or None, when the host must call this again at the latest). Send CLOSED if it is due.
 
         The host must also call this after each change, and when this peer has finished its batch.
-        own_done: None for a peer that computes no gradients. Its batch counts as finished when all other peers have closed the round."""
+
+        Args:
+            own_done: None for a peer that computes no gradients. Its batch counts as finished when all other peers have closed the round.
+        """
         if own_done is None:
             own_done = not self.waits()
         if not self._has_rounds and self.suspects:
@@ -199,7 +211,7 @@ class Coordination:
         return self._missing
 
     def _update_reached(self) -> set[int] | None:
-        """Return the peers that take part in this round and that control messages can reach. None: all peers."""
+        """Return the peers that participate in this round and that control messages can reach. None: all peers."""
         if self._view_of != self.round:
             self._view_of, self._reached, self._missing, self._connected = self.round, None, None, None
         if self._reached is None and not self.is_undisturbed:
@@ -231,7 +243,7 @@ class Coordination:
     # this peer's own record
 
     def announce(self, state: State, now: float, **changes: Any) -> None:
-        """Publish a new state, and other changed fields of the record. A peer that leaves does not take part in the current round."""
+        """Publish a new state, and other changed fields of the record. A peer that leaves does not participate in the current round."""
         self._publish(self.members.own._replace(state=state, **changes), now)
         self._update_links(now)
 
@@ -344,9 +356,10 @@ class Coordination:
         return Status.SUSPECT if peer in self.suspects or self._is_lost(peer) else Status.ALIVE
 
     def empty_slots(self, now: float) -> list[int]:
-        """Return the slots that a new machine can take, the unused ones first.
+        """Return the slots that a new peer can take, the unused ones first.
 
-        A lost peer keeps its slot for SLOT_KEPT_SECONDS, because its machine may only be suspended, or its process may start again."""
+        A lost peer keeps its slot for SLOT_KEPT_SECONDS, because its host may only be suspended, or its process may start again.
+        """
         held = self.members.held
         lost = [slot for slot in range(self.members.num_slots) if slot != self.peer and self._is_lost(slot)]
         return [slot for slot in lost if slot not in held] + [
@@ -425,7 +438,7 @@ class Coordination:
         self._message_arrived(sender)
         if closed.peer == self.peer:
             return "own"
-        # The answer to an old message can be as old. So a repeated one gets none, or two peers would answer each other for ever.
+        # The answer to an old message can be as old. So a repeated one gets none, or two peers would answer each other forever.
         is_old, rounds = closed.peer == sender and closed.round + STALE_ROUNDS < self.round, (closed.round, self.round)
         if is_old and self._answered.get(sender) != rounds:
             self._answered[sender] = rounds

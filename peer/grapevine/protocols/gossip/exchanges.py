@@ -19,10 +19,12 @@ from grapevine.protocols.gossip.effects import Exchange, Gather, Inbox, Reply
 class PeerExchange(Protocol):
     """An exchange with one neighbour. After each change of its attributes, the driver calls `Exchanger.update`.
 
-    round: the round to which the exchange belongs.
-    vector [k]: the vector of the neighbour. None until it has arrived.
-    lost: why the exchange has failed; otherwise "".
-    ended_at: when it has succeeded or failed. Infinite until then."""
+    Attributes:
+        round: The round to which the exchange belongs.
+        vector: [k] The vector of the neighbour. None until it has arrived.
+        lost: Why the exchange has failed; otherwise "".
+        ended_at: When it has succeeded or failed. Infinite until then.
+    """
 
     peer: int
     round: int
@@ -48,15 +50,21 @@ class Carrier(Protocol):
         an exchange for this round or a later one."""
 
     def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
-        """Report that an exchange has failed. is_new_suspect: whether this peer has stopped waiting for the neighbour because of it."""
+        """Report that an exchange has failed.
+
+        Args:
+            is_new_suspect: Whether this peer has stopped waiting for the neighbour because of it.
+        """
 
 
 class Exchanger:
     """Opens the exchanges of one peer, and collects their results.
 
-    pending: the exchanges that must end before the algorithm gets its answer, by neighbour.
-    expected: the requests that have not arrived yet, by neighbour.
-    arrivals: (neighbour, time) for the requests that have arrived since the last call of `inbox`."""
+    Attributes:
+        pending: The exchanges that must end before the algorithm gets its answer, by neighbour.
+        expected: The requests that have not arrived yet, by neighbour.
+        arrivals: (neighbour, time) for the requests that have arrived since the last call of `inbox`.
+    """
 
     def __init__(self, algorithm: Algorithm, coordination: Coordination, carrier: Carrier) -> None:
         self.pending: dict[int, PeerExchange] = {}
@@ -95,7 +103,7 @@ class Exchanger:
     # Exchange
 
     def open(self, effect: Exchange) -> Sequence[PeerExchange]:
-        """Open an exchange with each neighbour of the effect that takes part in the round, and return these exchanges."""
+        """Open an exchange with each neighbour of the effect that participates in the round, and return these exchanges."""
         # An atomic exchange can fail after its vector has arrived. So the received vector must not change anything before the end.
         assert not (effect.atomic and effect.buffers)
         coordination = self._coordination
@@ -155,7 +163,7 @@ class Exchanger:
         self._drop(peer, reason)
 
     def drop_departed_peers(self) -> None:
-        """Stop waiting for the requests of peers that have left the run. A peer still takes part in the rounds before its exit."""
+        """Stop waiting for the requests of peers that have left the run. A peer still participates in the rounds before its exit."""
         members = self._coordination.members
         for peer in [peer for peer in self.expected if members.has_left(peer)]:
             if not members.takes_part(peer, self.expected[peer].round):
@@ -187,7 +195,7 @@ class Exchanger:
         return lost
 
     def _takes_part(self, peer: int, round: int) -> bool:
-        """Return whether a peer takes part in the exchanges of a round. Record a loss if it does not."""
+        """Return whether a peer participates in the exchanges of a round. Record a loss if it does not."""
         takes_part, why = self._coordination.takes_part(peer, round)
         if not takes_part:
             self._lost[peer] = why

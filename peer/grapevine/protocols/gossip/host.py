@@ -1,13 +1,13 @@
 """The interpreter that runs the rounds of all algorithms, for real and for simulated peers. It has no clock, socket or thread.
 
 An algorithm yields effects (effects.py). `Host` contains the rules for them: when a round closes, how long a peer waits for a neighbour,
-what happens after a loss, and how the time of a round is counted. It turns each effect into simple actions, which a driver carries out.
-The drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
+what happens after a loss, and how the time of a round is counted. It turns each effect into simple actions, which a driver executes. The
+drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
 
     host.begin()
     result = None
     while not isinstance(action := host.resume(now, result), RoundReport):
-        result = ...  # carry out the action
+        result = ...  # execute the action
 
 If the host or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
 links to `Coordination`, and changes of exchanges to `Exchanger`.
@@ -52,7 +52,7 @@ from grapevine_topology import Schedule
 
 #: The pause between two attempts to copy the state of another member of the ring.
 RETRY_SECONDS: Final = 0.2
-#: If the sum of a round fails although no member was lost, the peers repeat it. After this number of repetitions, the peer stops.
+#: If the all-reduce of a round fails although no member was lost, the peers repeat it. After this number of repetitions, the peer stops.
 MAX_REPEATS: Final = 3
 #: The reasons for such a failure: a neighbour missed its deadline, or its vector was invalid.
 OWN_REASONS: Final = ("deadline", "corrupt")
@@ -79,7 +79,7 @@ class OpenBatch:
 
 
 class FinishChunk:
-    """Action: wait until the trainer has finished its present chunk, and let it start no other. The result is whether there was one."""
+    """Action: wait until the trainer has finished its current chunk, and let it start no other. The result is whether there was one."""
 
 
 @dataclass(slots=True)
@@ -114,8 +114,8 @@ class CatchUp:
     sources: Sequence[int]
 
 
-#: The driver also carries out the effects of other protocols. The result is the answer for the algorithm, with one exception.
-#: `ComputePart`: None if the trainer must compute the part as its next batch.
+#: The driver also executes the effects of other protocols. The result is the answer for the algorithm, with one exception. `ComputePart`:
+#: None if the trainer must compute the shard as its next batch.
 Delegated: TypeAlias = Publish | ComputePart | AddUp
 Wait: TypeAlias = WaitForChange | WaitForExchanges
 Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
@@ -144,9 +144,11 @@ class Driver(Protocol):
 class RoundSettings:
     """The options of a `Host`.
 
-    drains: whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
-    round_timeout, start_timeout: the options of these names, in seconds.
-    bounds: the shortest and the longest time to wait for the vector of a neighbour."""
+    Attributes:
+        drains: Whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
+        round_timeout, start_timeout: The options of these names, in seconds.
+        bounds: The shortest and the longest time to wait for the vector of a neighbour.
+    """
 
     drains: bool
     round_timeout: float
@@ -162,13 +164,16 @@ class RoundSettings:
 class Host:
     """Runs the rounds of one peer. The number of the round is `Coordination.round`.
 
-    origin: the time at which the training started. The times in reports are relative to it.
-    is_stopping: set this to cancel the round as soon as possible. `resume` then raises Stopped.
-    views: the agreement on the members of the ring; None for algorithms without a ring.
-    is_sum_broken: whether the sum in progress can't be completed, because a member of the ring was lost.
-    gradients: what the trainer has computed in this round, or None.
-    waited: for each neighbour, how many seconds rounds have waited for exchanges of which the one with this neighbour ended last.
-    began, computing, accumulating, exchanging, mixing: the times of this round so far, as in `Timing`."""
+    Attributes:
+        origin: The time at which the training started. The times in reports are relative to it.
+        is_stopping: Set this to cancel the round as soon as possible. `resume` then raises Stopped.
+        views: The agreement on the members of the ring; None for algorithms without a ring.
+        is_sum_broken: Whether the all-reduce in progress can't be completed, because a member of the ring was lost.
+        gradients: What the trainer has computed in this round, or None.
+        waited: For each neighbour, how many seconds rounds have waited for exchanges of which the one with this neighbour ended last.
+        began, computing, accumulating, exchanging, mixing: The times of this round so far, in seconds. They become the fields of its
+            `Timing`.
+    """
 
     def __init__(
         self,
@@ -224,7 +229,7 @@ class Host:
         self.exchanger.cancel_all()
 
     def update_view(self, now: float) -> float | None:
-        """Continue the agreement on the members of the ring, as in `Views.update`."""
+        """Continue the agreement on the members of the ring. Return when to call this again, or None to wait for the next change."""
         assert self.views is not None
         again_at = self.views.update(now)
         self.is_sum_broken = self.views.is_sum_broken
@@ -305,7 +310,7 @@ class Host:
         return self._delegate(effect)
 
     def _delegate(self, effect: Delegated) -> Actions[Answer]:
-        """Let the driver carry out an effect of the broadcast or of shared batches, and count its time."""
+        """Let the driver execute an effect of the broadcast or of loader sharding, and count its time."""
         started = self._now
         result = yield effect
         seconds = self._now - started
@@ -359,7 +364,11 @@ class Host:
         return (yield from self._close_batch(self._close_reason, started, self._now))
 
     def _close_batch(self, reason: str, opened_at: float, computed_until: float) -> Actions[Accumulated]:
-        """Return the gradients of a round that has closed. opened_at, computed_until: from when until when the trainer has computed."""
+        """Return the gradients of a round that has closed.
+
+        Args:
+            opened_at, computed_until: From when until when the trainer has computed.
+        """
         if self.settings.drains and (yield FinishChunk()):
             computed_until = self._now
         self.computing += computed_until - opened_at
@@ -462,7 +471,11 @@ class Host:
         return exchanger.inbox()
 
     def _count_wait(self, last: int, started: float) -> None:
-        """Count the time of a wait for vectors. last: the neighbour whose exchange ended last, or -1."""
+        """Count the time of a wait for vectors.
+
+        Args:
+            last: The neighbour whose exchange ended last, or -1.
+        """
         seconds = self._now - started
         self.exchanging += seconds
         if last >= 0:
@@ -471,7 +484,7 @@ class Host:
     # the members of a ring (views.py)
 
     def _get_view(self, effect: GetView) -> Actions[View | None]:
-        """Carry out `GetView`. Raises Superseded if the others have finished the round without the gradients of this peer."""
+        """Execute `GetView`. Raises Superseded if the others have finished the round without the gradients of this peer."""
         views, started = self.views, self._now
         assert views is not None
         if effect.failed is not None:
@@ -488,7 +501,10 @@ class Host:
         return None if has_result else views.begin_sum()
 
     def _count_repeat(self, failed: RoundBroken) -> None:
-        """Count a failed sum, which must be repeated. Raise Fatal if the sum of this round was already repeated MAX_REPEATS times."""
+        """Count a failed all-reduce, which must be repeated.
+
+        Raise Fatal if the all-reduce of this round was already repeated MAX_REPEATS times.
+        """
         if failed.reason not in OWN_REASONS or self.is_sum_broken:
             return
         round, count = self._repeats
@@ -514,7 +530,11 @@ class Host:
         return views.is_current
 
     def _catch_up(self, views: Views, *, ends_round: bool) -> Actions[bool]:
-        """Copy the target state of the view, and return whether that succeeded. ends_round: whether it is the result of this round."""
+        """Copy the target state of the view, and return whether that succeeded.
+
+        Args:
+            ends_round: Whether it is the result of this round.
+        """
         has_state: bool = yield CatchUp(views.target, views.target_round - ends_round, views.begin_copy())
         if not (has_state and ends_round):  # otherwise the end of the round does this
             views.state_is_whole()

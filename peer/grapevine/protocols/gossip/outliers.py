@@ -14,12 +14,12 @@ instance a change of the model. This vector has its own median. On a new link, i
 equal except for rounding, their distance is not used for the median, because it is not typical.
 
 **Both ends make the same decision**, without a message. Both have the same two vectors and the same earlier distances. Each end deletes the
-earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every machine. So after a
+earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
 refusal, both ends add the weight of the edge to their own weight, and the mean of all models does not change.
 
 **The limit increases** after refusals: by a factor of (1 + r)^2 after r refusals in a row. Suppose that the model of a correct peer is a
-hundred times farther away than usual, because its machine was suspended. Then it is mixed again after two refusals. A model with elements
-of 1e4 is refused for hundreds of rounds. In this time, the status page and an alert report that its peer loses all exchanges.
+hundred times farther away than usual, because its host was suspended. Then it is mixed again after two refusals. A model with elements of
+1e4 is refused for hundreds of rounds. In this time, the status page and an alert report that its peer loses all exchanges.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ OUTLIER: Final = "outlier"
 class _History:
     """The recent accepted distances to one neighbour for one kind of vectors, and the number of refusals since then.
 
-    sizes: the norms of (the own vector, that of the neighbour), measured when there was no earlier distance."""
+    Attributes:
+        sizes: The norms of (the own vector, that of the neighbour), measured when there was no earlier distance.
+    """
 
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
     refusals: int = 0
@@ -124,7 +126,11 @@ class Outliers:
         return None
 
     def _is_far(self, distance: float, size: float, history: _History) -> bool:
-        """Return whether a distance is much greater than usual, and store it for later decisions. size: the norm of the vectors."""
+        """Return whether a distance is much greater than usual, and store it for later decisions.
+
+        Args:
+            size: The norm of the vectors.
+        """
         usual = median_low(history.recent) if history.recent else size
         is_far = distance > max(MULTIPLE * usual * (1 + history.refusals) ** 2, SMALL * size)
         history.refusals = history.refusals + 1 if is_far else 0
@@ -140,7 +146,10 @@ def _size(all_kinds: Iterable[_History]) -> float:
 
 
 class _SumOfSquares:
-    """Adds up squares with the same bits on every machine. `torch.dot` and `torch.sum` add in an order that depends on the processor."""
+    """Sums squares with bitwise identical results on every host.
+
+    `torch.dot` and `torch.sum` add in an order that depends on the processor.
+    """
 
     def __init__(self) -> None:
         self._sums: Tensor | None = None  # [p] of the first piece, the longest

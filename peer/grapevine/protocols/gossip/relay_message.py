@@ -68,7 +68,11 @@ class ModelChange(NamedTuple):
 
 
 def threshold(sample: Tensor, size: int) -> float:
-    """Return the smallest change to send now, or 0 for all. sample: random elements of the vector of `size` unsent changes."""
+    """Return the smallest change to send now, or 0 for all.
+
+    Args:
+        sample: Random elements of the vector of `size` unsent changes.
+    """
     most = max(size // FRACTION, LEAST_VALUES)
     if size <= most:
         return 0.0
@@ -97,13 +101,21 @@ def encode_part(positions: Tensor, values: Tensor) -> tuple[bytes, SparseChange]
 
 
 def encode(progress: float, speed: float, seconds: float, acknowledged: tuple[bytes, int], parts: bytes) -> bytes:
-    """Return the bytes of a message. parts: the results of `encode_part` for the parameters and for the buffers."""
-    seconds = min(seconds, MOST_SECONDS)  # a machine may have been suspended for days
+    """Return the bytes of a message.
+
+    Args:
+        parts: The results of `encode_part` for the parameters and for the buffers.
+    """
+    seconds = min(seconds, MOST_SECONDS)  # a peer may have been suspended for days
     return _HEAD.pack(min(progress, MOST_SAMPLES), speed, seconds, *acknowledged) + parts
 
 
 def decode(body: bytes, sizes: tuple[int, int]) -> ModelChange | None:
-    """Return the message in these bytes, or None if they are invalid. sizes: the numbers of parameters and of float buffers."""
+    """Return the message in these bytes, or None if they are invalid.
+
+    Args:
+        sizes: The numbers of parameters and of float buffers.
+    """
     at = _HEAD.size
     if len(body) < at:
         return None

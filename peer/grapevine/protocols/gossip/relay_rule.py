@@ -1,5 +1,6 @@
-"""Relay: asynchronous training without common rounds. Each process sends the changes that it makes to its model to all others, and adds
-their changes to its own model.
+"""Relay: asynchronous training without common rounds.
+
+Each process sends the changes that it makes to its model to all others, and adds their changes to its own model.
 
 The state of a process is its model x and the vector `pending`, which contains the changes that the process has not sent yet.
 
@@ -17,7 +18,7 @@ processes add N changes, so each change gets the weight
 - S is the sum of the speeds of all processes, divided by the speed of the fastest one. With S = 1, a process trains alone, and w is 1.
 - d is the delay of the messages in batches. The longer the delay, the older is the model for which a change was computed.
 
-If the processes train on different data, all of them have the same influence on the model. Then the change of a slow process has a greater
+If the processes train on non-IID data, all of them have the same influence on the model. Then the change of a slow process has a greater
 weight, because it makes fewer changes.
 
 The learning rate depends on the progress of the cluster. It is measured as the number of samples that a single machine would need for the
@@ -46,7 +47,7 @@ NEWEST: Final = 0.1
 STARTED: Final = 20
 #: The largest delay of the messages that counts, in batches. So a single wrong message can't reduce the weight of the changes to almost 0.
 LONGEST_DELAY: Final = 16
-#: `step` processes so many elements at a time. They stay in the processor's cache, and with large models the memory is the bottleneck.
+#: `step` processes this many elements at a time. They stay in the processor's cache, and with large models the memory is the bottleneck.
 PIECE: Final = 1 << 17
 #: The number of random elements from which `step` estimates the threshold for the largest changes.
 SAMPLED: Final = 1 << 14
@@ -54,7 +55,7 @@ SAMPLED: Final = 1 << 14
 LARGEST_WEIGHT: Final = 4.0
 #: If another process reports a speed that is more than this many times the speed of this process, this limit is used instead.
 FASTEST: Final = 1000.0
-#: A process counts as inactive if it sends nothing for so many of its usual intervals, plus so many seconds.
+#: A process counts as inactive if it sends nothing for this many of its usual intervals, plus this many seconds.
 SILENCE: Final = (5.0, 2.0)
 
 #: Received messages as (origin, number, message). Messages of the same origin are in order.
@@ -81,10 +82,17 @@ class _Mean:
 
 
 class Relay:
-    """The state of one process. num_processes: at the beginning of the run. num_active: those that train now. Both include this one.
+    """The state of one process.
 
-    applied: for each origin, the number of the last message that is in the model. progress: for each origin, its contribution in samples.
-    weight: the factor w of the last change of this process."""
+    Args:
+        num_processes: The number of processes at the start of the run.
+
+    Attributes:
+        num_active: The number that train now. Both include this one.
+        applied: For each origin, the number of the last message that is in the model.
+        progress: For each origin, its contribution in samples.
+        weight: The factor w of the last change of this process.
+    """
 
     def __init__(self, origin: bytes, layout: VectorSizes, num_processes: int, *, different_data: bool = False) -> None:
         self.origin = origin
@@ -107,7 +115,9 @@ class Relay:
     def step(self, model: Tensor, before: Tensor, samples: int, arrived: Arrived, now: float) -> bytes:
         """Handle a finished batch, and the messages that have arrived since the last one. Return the message for the others.
 
-        before, model [d]: before and after the step of the optimizer. The method reduces this step, and adds the changes of the others."""
+        Args:
+            before, model: [d] before and after the step of the optimizer. The method reduces this step, and adds the changes of the others.
+        """
         for origin, _, message in arrived:
             self._receive(origin, message, now)
         self._measure(samples, now)
@@ -125,7 +135,11 @@ class Relay:
     def _divide(self, sampled: Tensor, model: Tensor, before: Tensor, pending: Tensor) -> bytes:
         """Weight the last step, and add it to `pending`. Remove the largest values from `pending`, and return their encoding.
 
-        All vectors contain either the parameters or the buffers. sampled: random positions, from which the threshold is estimated."""
+        All vectors contain either the parameters or the buffers.
+
+        Args:
+            sampled: Random positions, from which the threshold is estimated.
+        """
         if not len(model):
             return relay_message.NOTHING
         change = model[sampled] - before[sampled]
@@ -143,7 +157,7 @@ class Relay:
 
     @property
     def samples_clock(self) -> int:
-        """The progress of all processes together, as the number of samples that one machine alone would need for it."""
+        """The progress of all processes together, as the number of samples that a single machine would need for it."""
         return round(sum(self.progress.values()))
 
     def continue_as(self, origin: bytes) -> None:
@@ -208,7 +222,11 @@ class Relay:
         return speeds + [fmean(speeds)] * unknown
 
     def _weight(self, speeds: list[float]) -> float:
-        """Return the factor by which the last change of this process is multiplied. speeds: those of all processes."""
+        """Return the factor by which the last change of this process is multiplied.
+
+        Args:
+            speeds: The speeds of all processes.
+        """
         total, balance = float(len(speeds)), 1.0
         if all(speeds) and self._different_data:  # as if all were equally fast
             total, balance = len(speeds) * harmonic_mean(speeds) / max(speeds), harmonic_mean(speeds) / speeds[0]

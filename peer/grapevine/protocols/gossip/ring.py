@@ -1,13 +1,12 @@
-"""Ring all-reduce: the peers add up their vectors along a ring, and all of them get the sum. Also the base classes of its algorithms.
+"""Ring all-reduce: the peers sum their vectors along a ring, and all of them get the sum. Also the base classes of its algorithms.
 
 The N members of a view form the ring in the order of their numbers, and i is a position in it. If a member is lost, the others repeat the
-sum in the next view, with the same vectors. All peers end with the same bits, because each element is summed in a fixed order.
+all-reduce in the next view, with the same vectors. All peers end with the same bits, because each element is summed in a fixed order.
 
 **Large vectors** are divided into shards (Patarasu & Yuan 2009). Each peer sends to the next one and receives from the previous one. The
 vector [d + 1] contains the sums and then the weight. It has N shards. The first phase, reduce-scatter, takes N - 1 steps. After them, peer
 i has the complete sum of shard (i + 1) mod N. The second phase, all-gather, takes N - 1 more steps, in which peers forward the finished
-shards. Weights are exact in float32 up to 2^24. Bytes that a peer sends: 8 (d + 1) (N - 1) / N.
-Memory: a vector [d + 1] and one shard.
+shards. Weights are exact in float32 up to 2^24. Bytes that a peer sends: 8 (d + 1) (N - 1) / N. Memory: a vector [d + 1] and one shard.
 
 **Small vectors** are sent whole, in both directions. In step h, each peer receives the vectors of the peers that are h places before and
 after it. This takes N / 2 steps instead of 2 (N - 1). For a small vector, most of the time is the start of each step, so fewer steps are
@@ -43,11 +42,11 @@ from grapevine.protocols.gossip.views import StateId
 from grapevine.wire.compression import PIECE, WireFormat, pieces
 from grapevine_topology import RingSchedule, RoundPlan, Schedule, TopologyError, build
 
-#: Each step of a sum has its own phase. So many phases are reserved for each view, so two views never use the same one.
-#: This limits a ring to about 2,048 peers, or 512 with the four sums of a script.
+#: Each step of an all-reduce has its own phase. This many phases are reserved for each view, so two views never use the same one. This
+#: limits a ring to about 2,048 peers, or 512 with the four all-reduces of a script.
 PHASES = 1 << 12
 
-#: Peers send whole vectors only if each peer sends at most this number of bytes for a sum: 1.25 MiB.
+#: Peers send whole vectors only if each peer sends at most this number of bytes for an all-reduce: 1.25 MiB.
 WHOLE_BYTES = 5 << 18
 
 
@@ -69,13 +68,17 @@ class Float32Shards:
         self._count = 0.0
 
     def load(self, vector: Tensor, count: float) -> None:
-        """Begin a sum with the vector [d] of this peer, which must not change before its end, and with the weight `count`."""
+        """Begin an all-reduce with the vector [d] of this peer, which must not change before its end, and with the weight `count`."""
         sizes = [shard.numel() - (s == self._last) for s, shard in enumerate(self._shards)]
         self._own, self._count = list(torch.split(vector, sizes)), count
         self._has_sum = [False] * len(sizes)  # whether a shard contains the sum of several peers
 
     def payload(self, s: int, *, is_finished: bool = False) -> Tensor:
-        """Return a shard as it is sent, valid until the next call. is_finished: whether it contains the sum of all peers."""
+        """Return a shard as it is sent, valid until the next call.
+
+        Args:
+            is_finished: Whether it contains the sum of all peers.
+        """
         if not self._has_sum[s]:
             if s != self._last:
                 return self._own[s]
@@ -174,7 +177,11 @@ def _holder_of_count(shards: list[Tensor]) -> int:
 
 
 class Ring:
-    """Adds up the vectors of all peers along a ring, for one peer. view: that of the last sum."""
+    """One peer's side of a ring all-reduce.
+
+    Attributes:
+        view: The view of the last all-reduce.
+    """
 
     def __init__(self, state: PeerState, whole_bytes: int) -> None:
         self.view = View(0, ())
@@ -203,10 +210,11 @@ class Ring:
             self._make_buffers(len(view.members))
 
     def sum(self, vector: Tensor, weight: float) -> Effects[tuple[Tensor, float] | None]:
-        """Return (the sum of the vectors [d] of all peers, the sum of their weights). If a peer is lost, repeat the sum without it.
+        """Return (the sum of the vectors [d] of all peers, the sum of their weights). If a peer is lost, repeat the all-reduce without it.
 
         Return None if this peer has copied a state that already contains the sum. `vector` must not change before the generator ends. The
-        caller may change the result until the next call."""
+        caller may change the result until the next call.
+        """
         view = yield GetView()
         while isinstance(view, View):
             try:
@@ -217,7 +225,14 @@ class Ring:
         return None
 
     def attempt(self, view: View, vector: Tensor, weight: float, number: int = 0) -> Effects[tuple[Tensor, float]]:
-        """Make one attempt. number: of earlier sums in this round. Raises RoundBroken if a peer is lost or sends an invalid vector."""
+        """Attempt the all-reduce once.
+
+        Args:
+            number: The number of earlier all-reduces in this round.
+
+        Raises:
+            RoundBroken: If a peer is lost or sends an invalid vector.
+        """
         self._enter(view)
         self._first_phase = view.epoch * PHASES + 2 * self._num_members * number
         if self._num_members == 1:
@@ -281,9 +296,11 @@ class Ring:
 
 
 class RingAlgorithm(Algorithm):
-    """The base of algorithms that add up vectors along a ring. All peers have the same state, which changes only at the end of a round.
+    """The base of algorithms that use a ring all-reduce. All peers have the same state, which changes only at the end of a round.
 
-    finished_in: the id of the view whose sum produced the state. It distinguishes two different states of the same round."""
+    Attributes:
+        finished_in: The id of the view whose all-reduce produced the state. It distinguishes two different states of the same round.
+    """
 
     delivery = Delivery.EVERY_MESSAGE
     sends_after_close = True
@@ -315,8 +332,11 @@ class RingAlgorithm(Algorithm):
     def sum(self, vector: Tensor, done: Accumulated) -> Effects[tuple[Tensor | None, float]]:
         """Return (the sum of the vectors of all peers, the sum of their weights), and advance the sample clock.
 
-        The sum is None if this peer has copied a state that already contains it. done: the work of this peer. Its weight is the number of
-        its samples, or with weighting `peers` whether it has any."""
+        The sum is None if this peer has copied a state that already contains it.
+
+        Args:
+            done: The work of this peer. Its weight is the number of its samples, or with weighting `peers` whether it has any.
+        """
         state = self.state
         before = state.samples_clock
         samples = 1 if state.weighting == "samples" else state.batch_size * state.local_steps
@@ -337,7 +357,10 @@ class OuterAlgorithm(RingAlgorithm):
     with -D as the gradient. Float buffers change by D. If no peer has finished any samples, there is no step.
 
     A peer sends as many bytes in a round as with ring all-reduce. Memory: the sum [d + 1], the momentum [p] and the local model [d].
-    velocity [p]: the momentum, multiplied by N. With this factor, a step without momentum gives the same bits as ring all-reduce."""
+
+    Attributes:
+        velocity: [p] The momentum, multiplied by N. With this factor, a step without momentum gives the same bits as ring all-reduce.
+    """
 
     options: OuterStep
     steps_locally = True
@@ -365,4 +388,8 @@ class OuterAlgorithm(RingAlgorithm):
 
     @abstractmethod
     def outer_step(self, x: Tensor, total: Tensor, scale: float, clock: int) -> None:
-        """Change the parameters x [p] by the mean displacement scale * total / N. clock: the sample clock before the round."""
+        """Change the parameters x [p] by the mean displacement scale * total / N.
+
+        Args:
+            clock: The sample clock before the round.
+        """

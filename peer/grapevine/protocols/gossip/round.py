@@ -15,15 +15,16 @@ from grapevine_topology import RoundPlan
 class Timing(NamedTuple):
     """How long one round of a peer took, and how this time was used. All values are in seconds on the host's clock.
 
-    began: when the round began, counted from the start of training.
-    total: from the beginning to the end of the round.
-    computing: from the start of the first gradient until this peer finished its batch, or until the round closed if that was earlier.
-    accumulating: from the start of the first gradient until the round closed. accumulating - computing is the time that the peer waited for
-    others.
-    exchanging: from the close until all vectors were exchanged. This includes the time to encode and check vectors.
-    mixing: the time in the algorithm's own calculations.
-
     Computing, waiting, exchanging and mixing do not overlap. The rest of `total` is overhead of the host.
+
+    Attributes:
+        began: When the round began, counted from the start of training.
+        total: From the beginning to the end of the round.
+        computing: From the start of the first gradient until this peer finished its batch, or until the round closed if that was earlier.
+        accumulating: From the start of the first gradient until the round closed. accumulating - computing is the time that the peer waited
+            for others.
+        exchanging: From the close until all vectors were exchanged. This includes the time to encode and check vectors.
+        mixing: The time in the algorithm's own calculations.
     """
 
     began: float
@@ -37,7 +38,9 @@ class Timing(NamedTuple):
 class RoundReport(NamedTuple):
     """The report of one round of one peer. `Accumulated`, `Update`, `Coordination` and `RoundPlan` explain the fields.
 
-    weight: how much the data of this peer counted in the update of the model (`data_weight`)."""
+    Attributes:
+        weight: How much the data of this peer counted in the update of the model (`data_weight`).
+    """
 
     peer: int
     round: int
@@ -88,7 +91,11 @@ def data_weight(update: Update, state: PeerState) -> float:
 
 
 def advance(generator: RoundGenerator, answer: Answer | None) -> Effect | Update:
-    """Run a round until its next effect, or to its end. Only this function may change the model. answer: None starts the round."""
+    """Run a round until its next effect, or to its end. Only this function may change the model.
+
+    Args:
+        answer: None starts the round.
+    """
     try:
         return next(generator) if answer is None else generator.send(answer)
     except StopIteration as end:

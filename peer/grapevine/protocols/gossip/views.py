@@ -1,20 +1,20 @@
-"""The agreement of the peers on who takes part in the next sum along the ring (ring.py).
+"""The agreement of the peers on who participates in the next all-reduce along the ring (ring.py).
 
-The members of a run are its present peers. A sum is wrong if two members assume different sets of members. So they first agree on a view:
-an epoch number, and the members that form the ring in this epoch. While the members stay the same, no further messages are necessary.
+The members of a run are its current peers. An all-reduce is wrong if two members assume different sets of members. So they first agree on a
+view: an epoch number, and the members that form the ring in this epoch. While the members stay the same, no further messages are necessary.
 
-**Proposals.** A member proposes a view in its own record (members/records.py) when the set of reachable members changes, when its sum
-fails, or when another member is in a later epoch. It proposes only one view in an epoch. A view is valid as soon as all of its members have
-proposed it. So two valid views of the same epoch have no member in common. All members compute the set from the same records, so their
-proposals become equal when the records have arrived. The keys of exchanges contain the epoch, so a sum never contains a vector of an
-earlier view.
+**Proposals.** A member proposes a view in its own record (members/records.py) when the set of reachable members changes, when its
+all-reduce fails, or when another member is in a later epoch. It proposes only one view in an epoch. A view is valid as soon as all of its
+members have proposed it. So two valid views of the same epoch have no member in common. All members compute the set from the same records,
+so their proposals become equal when the records have arrived. The keys of exchanges contain the epoch, so an all-reduce never contains a
+vector of an earlier view.
 
-**The common state.** A proposal also identifies the training state of its member. A sum needs the contributions of all members. So if a
-member has finished a round, its state contains all contributions of this round. The others then copy this state and do not repeat the
-round. If no member has finished the round, all members repeat the sum with the same contributions. After a network partition, two groups
-have different states. All members then continue with the state that contains the most samples.
+**The common state.** A proposal also identifies the training state of its member. An all-reduce needs the contributions of all members. So
+if a member has finished a round, its state contains all contributions of this round. The others then copy this state and do not repeat the
+round. If no member has finished the round, all members repeat the all-reduce with the same contributions. After a network partition, two
+groups have different states. All members then continue with the state that contains the most samples.
 
-A member makes no proposal during a sum or while it copies a state, because its state may change at any moment then.
+A member makes no proposal during an all-reduce or while it copies a state, because its state may change at any moment then.
 """
 
 from __future__ import annotations
@@ -50,10 +50,16 @@ def state_of(proposal: Proposal) -> StateId:
 class Views:
     """The agreement, for one peer. The host must call `update` after each change of the records or links.
 
-    state: returns the id of the training state of this peer. view: None until the peers agree.
-    target, target_round: the state and the round with which the peers of the view continue. sources: the peers that have this state.
-    is_current: whether this peer has this state. Otherwise it must copy the state.
-    is_assumed: whether the view is that of `assume_all`. Set this to False when a link is lost or another peer makes a proposal."""
+    Args:
+        state: Returns the id of the training state of this peer.
+
+    Attributes:
+        view: None until the peers agree.
+        target, target_round: The state and the round with which the peers of the view continue.
+        sources: The peers that have this state.
+        is_current: Whether this peer has this state. Otherwise it must copy the state.
+        is_assumed: Whether the view is that of `assume_all`. Set this to False when a link is lost or another peer makes a proposal.
+    """
 
     def __init__(self, coordination: Coordination, state: Callable[[], StateId]) -> None:
         self.view: View | None = None
@@ -65,12 +71,13 @@ class Views:
         self._state = state
         self._agreed: View | None = None  # the valid view of the epoch that this peer proposed last
         self._is_copying = False
-        self._summing_from: StateId | None = None  # the state before the current sum
-        self._contributed: set[int] = set()  # ids of the views for whose sums this peer sent its current contribution
+        self._summing_from: StateId | None = None  # the state before the current all-reduce
+        # ids of the views for whose all-reduces this peer sent its current contribution
+        self._contributed: set[int] = set()
         self._last: tuple[int, ...] = ()  # the members of the last view
         self._wanted: tuple[int, ...] = ()  # the members that this peer would propose now
-        self._since = 0.0  # the time of the last change of `_wanted`, or of the last failed sum
-        self._has_failed = False  # the last sum failed, so a new view is necessary
+        self._since = 0.0  # the time of the last change of `_wanted`, or of the last failed all-reduce
+        self._has_failed = False  # the last all-reduce failed, so a new view is necessary
 
     # events
 
@@ -93,7 +100,10 @@ class Views:
         return view
 
     def sum_failed(self, now: float) -> None:
-        """Handle a sum that can't be finished. The contribution of this peer must be unchanged, so that the sum can be repeated."""
+        """Handle an all-reduce that can't be finished.
+
+        The contribution of this peer must be unchanged, so that the all-reduce can be repeated.
+        """
         if not self.is_sum_broken:  # otherwise another member has already begun a later epoch
             self._has_failed, self._since = True, now
         self._summing_from = self.view = None
@@ -109,14 +119,16 @@ class Views:
         return sorted(self.sources, key=lambda slot: (slot - peer) % num_slots)
 
     def state_is_whole(self) -> None:
-        """Handle the end of a round or of a copy. After this, the training state of this peer must not change until the next sum."""
+        """Handle the end of a round or of a copy. After this, the training state of this peer must not change until the next all-reduce."""
         self._is_copying, self._summing_from = False, None
 
     # conclusions
 
     @property
     def is_sum_broken(self) -> bool:
-        """Whether the current sum can't be finished, because one of its peers has proposed another view and does not have the result."""
+        """Whether the current all-reduce can't be finished, because one of its peers has proposed another view and does not have the
+        result.
+        """
         before, view = self._summing_from, self._agreed
         if before is None or view is None:
             return False

@@ -8,17 +8,23 @@ from typing import Final
 
 from grapevine.members.loop_progress import LoopProgress
 
-#: If all machines have the same data, the others get so many seconds for their last steps after half of them have ended.
+#: If all peers have the same data, the others get this many seconds for their last steps after half of them have ended.
 GRACE_SECONDS: Final = 3.0
-#: If a machine with its own data is lost, the others wait so many seconds for its return before they end without it.
+#: If a peer with its own data is lost, the others wait this many seconds for its return before they end without it.
 RETURN_SECONDS: Final = 60.0
 
 
 class Ending:
-    """The rule for one peer. waits_for_all: whether each script must make all its steps, for instance because it has its own data.
-    timeout: even then, the training ends if no script has made a step for so many seconds. return_seconds: as RETURN_SECONDS.
+    """Decides for one peer when the training loop has ended.
 
-    num_lost: how many machines have taken part in the present training loop, and are missing now."""
+    Args:
+        waits_for_all: Whether each script must make all its steps, for instance because it has its own data.
+        timeout: Even then, the training ends if no script has made a step for this many seconds.
+        return_seconds: How long to wait for a lost peer that has its own data.
+
+    Attributes:
+        num_lost: How many peers have participated in the current training loop, and are missing now.
+    """
 
     def __init__(self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0) -> None:
         self.num_lost = 0
@@ -28,7 +34,11 @@ class Ending:
         self._steps, self._steps_at = -1, math.inf
 
     def is_due(self, number: int, loops: Collection[LoopProgress], round_seconds: float, now: float) -> bool:
-        """Return whether to calculate the mean with this number now. loops: those of all peers that train, this one included."""
+        """Return whether to calculate the mean with this number now.
+
+        Args:
+            loops: The progress of all peers that train, this one included.
+        """
         num_ended = sum(each.num_ended >= number for each in loops)
         if (steps := sum(each.steps for each in loops)) != self._steps or not num_ended:
             self._steps, self._steps_at = steps, now

@@ -12,7 +12,7 @@ from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.site_lengths import SitePlan, longest_of
 from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS
 
-#: A site makes at most so many rounds more than a live one.
+#: A site makes at most this many rounds more than a live one.
 LEAD: Final = 2
 #: With local steps, the mean weight of all sites exceeds 1 by at most this much. From a mean of 2, the rounds can diverge.
 MAX_OVERSHOOT: Final = 0.5
@@ -21,9 +21,13 @@ Loops = Mapping[int, LoopProgress]
 
 
 class Lockstep:
-    """The rules for one site. timeout: it stops waiting for another one that has made no step for so many seconds.
+    """Limits how far one site may run ahead of the others.
 
-    In all methods, `loop` is the number of its present training loop, from 1."""
+    In all methods, `loop` is the number of its current training loop, from 1.
+
+    Args:
+        timeout: It stops waiting for another one that has made no step for this many seconds.
+    """
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
@@ -31,12 +35,12 @@ class Lockstep:
         self._most, self._cut_off_at = 0, math.inf
 
     def may_go_on(self, loop: int, rounds: int, others: Loops, now: float) -> bool:
-        """Return whether a site that has made so many rounds may begin the next one."""
+        """Return whether a site that has made this many rounds may begin the next one."""
         behind = {j: each for j, each in others.items() if each.num_ended < loop and each.rounds + LEAD <= rounds}
         return not (self._is_cut_off(1 + len(others), now) or self._awaits(behind, now))
 
     def plan(self, own: LoopProgress, others: Loops, now: float) -> SitePlan | None:
-        """Return the part of this site, or None while the lengths of another one are missing. A late site adapts to the run."""
+        """Return the plan of this site, or None while the lengths of another one are missing. A late site adapts to the run."""
         loop = own.measured
         known = [own, *(each for each in others.values() if each.measured == loop)]
         agreed = [each for each in known if each.stride]
@@ -62,7 +66,9 @@ class Lockstep:
 def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_steps: int = 1) -> float:
     """Return the factor for a site's change of the model, so that the plain mean of all models weights the sites by their sizes.
 
-    limit: all factors are scaled down until none is larger."""
+    Args:
+        limit: All factors are scaled down until none is larger.
+    """
     if not own.stride:
         return 1.0
     sites = []

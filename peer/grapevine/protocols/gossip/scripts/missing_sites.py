@@ -1,6 +1,7 @@
 """Measures from the records of scripts for how long a training goes on without the data of each site.
 
-Data are missing only if other sites make steps meanwhile. So a site for which the others wait is not missing, whatever it does."""
+Data are missing only if other sites run steps meanwhile. So a site for which the others wait is not missing, whatever it does.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +13,20 @@ from grapevine.members.absence import Absence
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.protocols.gossip.scripts.lockstep import LEAD
 
-#: A site that can be reached is missing only when the others have made more than so many rounds without it.
+#: A site that can be reached is missing only when the others have made more than this many rounds without it.
 SLACK_ROUNDS: Final = 2 * LEAD
 
 
 @dataclass(slots=True)
 class _Site:
-    """counted: all its absences so far. loop: its last record. seconds, steps: of the run without it, and not yet counted.
+    """The absence counters of one site.
 
-    behind_seconds: for how long these steps have been more than the slack."""
+    Attributes:
+        counted: All its absences so far.
+        loop: Its last record.
+        seconds, steps: The time and the steps without it that are not yet counted.
+        behind_seconds: For how long these steps have been more than the slack.
+    """
 
     counted: Absence
     loop: LoopProgress | None = None
@@ -30,7 +36,12 @@ class _Site:
 
 
 class MissingSites:
-    """The view of one peer. local_steps: of a round. stale_seconds: a record can lack the steps of so many seconds."""
+    """Tracks the absences of all sites, as one peer sees them.
+
+    Args:
+        local_steps: The number of steps in a round.
+        stale_seconds: A record can lack the steps of this many seconds.
+    """
 
     def __init__(self, peer: int, sites: Iterable[int], local_steps: int, stale_seconds: float) -> None:
         self._peer, self._slack, self._stale_seconds = peer, SLACK_ROUNDS * local_steps, stale_seconds
@@ -40,11 +51,11 @@ class MissingSites:
 
     @property
     def absences(self) -> list[Absence]:
-        """Those of the sites that have ever been missing."""
+        """The absences of the sites that have ever been missing."""
         return [site.counted for site in self._sites.values() if site.counted.steps]
 
     def inherit(self, absences: Iterable[Absence]) -> None:
-        """Continue with the figures of a peer that has trained before this one."""
+        """Continue with the statistics of a peer that has trained before this one."""
         for each in absences:
             self._sites[each.site] = _Site(each, None if each.cause == "absent" else LoopProgress())
 
@@ -57,7 +68,11 @@ class MissingSites:
                 site.counted = own._replace(seconds=each.seconds, last_seconds=own.last_seconds + more)
 
     def update(self, loops: Mapping[int, LoopProgress], now: float) -> None:
-        """Count the time and the steps since the last call. loops: of all sites that this peer reaches, its own included."""
+        """Count the time and the steps since the last call.
+
+        Args:
+            loops: The progress of all sites that this peer reaches, its own included.
+        """
         mean = loops[self._peer].mean
         stepping = {site: each for site, each in loops.items() if not each.is_skipping and each.mean <= mean}
         if self._updated_at is None:
@@ -111,7 +126,11 @@ class MissingSites:
 
 
 def _cause(last: LoopProgress | None, mean: int, *, is_reached: bool) -> str:
-    """Return why a site with this last record makes no steps, if it makes none. mean: the number of the last finished training loop."""
+    """Return why a site with this last record runs no steps, if it makes none.
+
+    Args:
+        mean: The number of the last finished training loop.
+    """
     if last is None:
         return "absent"
     if max(last.num_ended, last.mean) > mean:

@@ -1,6 +1,7 @@
-"""Keeps the scripts of a gossip algorithm at the same step, without a leader: a slower machine takes a smaller part of each batch.
+"""Keeps the scripts of a gossip algorithm at the same step, without a leader: a slower peer takes a smaller shard of each batch.
 
-Each peer calculates its part from the speeds in the records of all. While a new speed spreads, two parts can overlap or leave a gap."""
+Each peer calculates its shard from the speeds in the records of all. While a new speed spreads, two shards can overlap or leave a gap.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +13,25 @@ from typing import Final
 from grapevine.balancing.shards import WHOLE, Part, divide
 from grapevine.members.loop_progress import LoopProgress
 
-#: The speed is the median of so many steps, so that an evaluation does not change it.
+#: The speed is the median of this many steps, so that an evaluation does not change it.
 RECENT: Final = 15
 #: A new speed is published if it differs by more than this fraction.
 TOLERANCE: Final = 0.12
-#: A machine that is behind the others tries to catch up within so many seconds. For that, it at most halves its part.
+#: A peer that is behind the others tries to catch up within this many seconds. For that, it at most halves its shard.
 CATCH_UP_SECONDS: Final = 3.0
-#: The steps of so many rounds are remembered, to compare them with older records of other peers.
+#: The steps of this many rounds are remembered, to compare them with older records of other peers.
 MAX_ROUNDS: Final = 4096
 
 
 class Pacing:
-    """The speed and the part of one machine. local_steps: those of a full round.
+    """The speed and the shard of one peer.
 
-    speed: the published one, in whole batches per second; 0: unknown."""
+    Args:
+        local_steps: The number of steps in a full round.
+
+    Attributes:
+        speed: The published speed, in whole batches per second; 0: unknown.
+    """
 
     def __init__(self, peer: int, local_steps: int) -> None:
         self.speed = 0.0
@@ -35,7 +41,7 @@ class Pacing:
         self._steps_in: dict[int, int] = {}
 
     def measure(self, fraction: float, seconds: float) -> None:
-        """Record that a step with this fraction of a batch has taken so long."""
+        """Record that a step with this fraction of a batch took this long."""
         if fraction > 0 and seconds > 0:
             self._recent.append((fraction, seconds))
             if wholes := [seconds for fraction, seconds in self._recent if fraction == 1]:
@@ -48,12 +54,12 @@ class Pacing:
             del self._steps_in[next(iter(self._steps_in))]
 
     def update_speed(self, steps: int, others: Mapping[int, LoopProgress]) -> None:
-        """Calculate `speed`. It is lower than the measured one while this machine is behind."""
+        """Calculate `speed`. It is lower than the measured one while this peer is behind."""
         if not self._recent:
             return
         speed = median(fraction / seconds for fraction, seconds in self._recent)
         step_seconds = median(seconds for _, seconds in self._recent)
-        if self._whole_seconds:  # if smaller parts are no faster, the machine must not get ever smaller ones
+        if self._whole_seconds:  # if smaller shards are no faster, the peer must not get ever smaller ones
             speed = max(speed, 0.5 / max(self._whole_seconds, step_seconds))
         lag = max((each.steps - self._steps_in.get(each.round, steps) for each in others.values()), default=0)
         speed /= min(1 + max(lag - 2 * self._local_steps, 0) * step_seconds / CATCH_UP_SECONDS, 2)
@@ -61,7 +67,7 @@ class Pacing:
             self.speed = speed
 
     def speeds(self, others: Mapping[int, LoopProgress]) -> dict[int, float]:
-        """Return the speeds of all machines that compute, this one included. Unknown ones count as average."""
+        """Return the speeds of all peers that compute, this one included. Unknown ones count as average."""
         speeds = {j: each.speed for j, each in others.items() if not each.is_skipping} | {self._peer: self.speed}
         usual = median([speed for speed in speeds.values() if speed] or [1.0])
         return {j: speeds[j] or usual for j in sorted(speeds)}
@@ -71,11 +77,15 @@ class Pacing:
         return median(seconds for _, seconds in self._recent) if self._recent else None
 
     def part(self, speeds: Mapping[int, float], batch_size: int, min_samples: int) -> Part:
-        """Return the part of this machine in its next batches. batch_size: 0 if they can't be divided."""
+        """Return the shard of this peer in its next batches.
+
+        Args:
+            batch_size: 0 if they can't be sharded.
+        """
         if batch_size < 2 * min_samples:
             return WHOLE
         parts = divide(speeds, batch_size, min_samples, to_measure=speeds)
         if (part := parts[self._peer]).size:
             return part
-        first = min(round(part.start * batch_size), batch_size - min_samples)  # there are more machines than rows
+        first = min(round(part.start * batch_size), batch_size - min_samples)  # there are more peers than samples
         return Part(first / batch_size, (first + min_samples) / batch_size)

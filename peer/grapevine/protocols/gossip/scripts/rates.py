@@ -13,12 +13,15 @@ from grapevine.members.loop_progress import LoopProgress
 
 #: Rates that differ by a smaller factor are equal.
 TOLERANCE: Final = 1.05
-#: So many reports of the own script are kept.
+#: This many reports of the own script are kept.
 NUM_KEPT: Final = 4096
 
 
 class Rates:
-    """The sites are a few steps apart. So the rates of another one are compared with the own ones from before and after its step."""
+    """Compares this site's learning rates with those of the other sites.
+
+    The sites are a few steps apart. So the rates of another one are compared with the own ones from before and after its step.
+    """
 
     def __init__(self) -> None:
         self._differ = False
