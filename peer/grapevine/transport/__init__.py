@@ -1,4 +1,4 @@
-"""Point-to-point links between peers, for tensors and control messages: gRPC with mutual TLS, or shared memory on one machine.
+"""Point-to-point links between peers, for tensors and control messages: gRPC with mutual TLS, or shared memory on one host.
 
 README.md in this folder describes the package.
 """

@@ -55,7 +55,7 @@ READ_SECONDS: Final = 2.0
 
 
 class _Fault(NamedTuple):
-    """A peer has sent invalid data so many times. Its process is refused until this time (`time.monotonic`)."""
+    """A peer has sent invalid data this many times. Its process is refused until this time (`time.monotonic`)."""
 
     process: int
     times: int
@@ -65,9 +65,14 @@ class _Fault(NamedTuple):
 class Transport(ABC):
     """The links of one peer to other peers. Call all methods on the event loop. They raise no exception for errors of the network.
 
-    timeout: seconds for one attempt to connect. network: an emulated slow network, or None.
-    grace_seconds: how long a cancelled atomic exchange still waits for the vote of the neighbour (exchange.py). With a higher value, an
-    exchange succeeds less often for only one of the two peers, but cancelling takes longer."""
+    Args:
+        timeout: Seconds for one attempt to connect.
+        network: An emulated slow network, or None.
+
+    Attributes:
+        grace_seconds: How long a cancelled atomic exchange still waits for the vote of the neighbour (exchange.py). With a higher value, an
+            exchange succeeds less often for only one of the two peers, but cancelling takes longer.
+    """
 
     def __init__(self, identity: Identity, *, timeout: float = 2.0, network: SlowNetwork | None = None) -> None:
         self.identity = identity
@@ -101,7 +106,11 @@ class Transport(ABC):
     # methods for the daemon
 
     def connect(self, addresses: Mapping[int, str]) -> None:
-        """Connect to these peers too, and connect again whenever a link breaks, until `stop`. addresses: by the id of the peer."""
+        """Connect to these peers too, and connect again whenever a link breaks, until `stop`.
+
+        Args:
+            addresses: By the id of the peer.
+        """
         if not hasattr(self, "_listener"):
             raise RuntimeError("connect before start")
         for peer, address in addresses.items():
@@ -163,13 +172,16 @@ class Transport(ABC):
     ) -> ExchangeHandle:
         """Open an exchange with a peer: send it the vector `send` [k], and at the same time write its vector into `receive` [k'].
 
-        key: the other peer must use the same one. The keys on one link must increase; otherwise the method raises ValueError.
-        send, receive: contiguous, on the CPU, float32 or uint8; None: no vector. Until the exchange has ended, `send` must not change, and
-        only the transport may use `receive`.
-        A vector with another size or type fails as CORRUPT. Without a link, the exchange fails at once as LINK_DOWN.
-        atomic: whether either both peers succeed or both fail (exchange.py).
-        on_received: for a peer that needs the received vector to compute its own one. It is called when that vector has arrived, and the
-        caller then supplies its own one with `ExchangeHandle.reply`."""
+        Without a link, the exchange fails at once as LINK_DOWN.
+
+        Args:
+            key: The other peer must use the same one. The keys on one link must increase; otherwise the method raises ValueError.
+            send, receive: Contiguous, on the CPU, float32 or uint8; None: no vector. Until the exchange has ended, `send` must not change,
+                and only the transport may use `receive`. A vector with another size or type fails as CORRUPT.
+            atomic: Whether either both peers succeed or both fail (exchange.py).
+            on_received: For a peer that needs the received vector to compute its own one. It is called when that vector has arrived, and
+                the caller then supplies its own one with `ExchangeHandle.reply`.
+        """
         exchange = ExchangeHandle(peer, key, send, receive, atomic=atomic, on_received=on_received)
         if (link := self._links.get(peer)) is None:
             exchange.fail(LossReason.LINK_DOWN)
@@ -232,7 +244,10 @@ class Transport(ABC):
     ) -> Handshake | None:
         """Perform the handshake on a new connection, without a time limit. Return None after a refusal. Raises `StreamClosed`.
 
-        expected_peer, certificate_names: see `check_hello`. token: `Handshake.tag_in`."""
+        Args:
+            expected_peer, certificate_names: See `check_hello`.
+            token: `Handshake.tag_in`.
+        """
         await stream.write(handshake.encode_hello(self.identity, token, forwarder))
         message = handshake.parse_control(await stream.read())
         if message is None or message.WhichOneof("body") != "hello":
@@ -307,9 +322,13 @@ class Transport(ABC):
         over: asyncio.Future[None] | None = None,
         local_control: MessageStream | None = None,
     ) -> None:
-        """Run a link until it ends, in place of an older link to the same peer. plane: see `Traffic.data_plane`.
+        """Run a link until it ends, in place of an older link to the same peer.
 
-        over: a future that is done when the stream of vectors has ended, because a reader that waits for an exchange does not notice it."""
+        Args:
+            plane: See `Traffic.data_plane`.
+            over: A future that is done when the stream of vectors has ended, because a reader that waits for an exchange does not notice
+                it.
+        """
         peer = session.peer
         if self._slow_network is not None:
             control = SlowStream(control, self._slow_network, shares_uplink=False)
@@ -362,8 +381,9 @@ class Transport(ABC):
         Of two peers, the one with the lower id connects. The other one waits for `connect_seconds`, and connects only if there is still no
         link. This is necessary if it accepts no connections itself, for instance behind a router.
 
-        The attempts alternate between the last two addresses of the peer, because the newest one may be a name that only other machines can
-        resolve."""
+        The attempts alternate between the last two addresses of the peer, because the newest one may be a name that only other hosts can
+        resolve.
+        """
         delay = FIRST_BACKOFF_SECONDS
         for attempt in itertools.count():
             if peer < self.identity.peer:

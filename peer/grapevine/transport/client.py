@@ -49,7 +49,11 @@ class NotAdmitted(PeerUnreachable):
 
 
 class EmptyForwarder(PeerUnreachable):
-    """Raised when a standalone forwarder answers, but has no peers. keyring: the one that it has accepted."""
+    """Raised when a standalone forwarder answers, but has no peers.
+
+    Args:
+        keyring: The one that it has accepted.
+    """
 
     def __init__(self, address: str, keyring: Keyring) -> None:
         super().__init__(f"no peer is connected to the forwarder at {address}")
@@ -61,9 +65,11 @@ async def connect(
 ) -> tuple[PeerClient, wire.StatusReply]:
     """Return (a client for the peer at an address, its status). The secrets are tried in order, each for `timeout` seconds.
 
-    connect_seconds: how much of this time the connection may need; by default all of it.
+    At a standalone forwarder, this connects to its oldest peer. The fields of the status about forwarding are those of the forwarder.
 
-    At a standalone forwarder, this connects to its oldest peer. The fields of the status about forwarding are those of the forwarder."""
+    Args:
+        connect_seconds: How much of this time the connection may need; by default all of it.
+    """
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         client = PeerClient(address, keyring.credentials(), connect_seconds or timeout)
@@ -88,10 +94,15 @@ async def connect(
 class PeerClient:
     """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable.
 
-    connect_seconds: how long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left.
-    address: HOST:PORT, or a route through a forwarder. fallbacks: further ones, if the first connection fails.
-    name: what the certificate of the peer must contain.
-    on_revoked: called when a request fails because the certificate of either side is revoked."""
+    Args:
+        connect_seconds: How long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left.
+        address: HOST:PORT, or a route through a forwarder.
+
+    Attributes:
+        fallbacks: Additional ones, if the first connection fails.
+        name: What the certificate of the peer must contain.
+        on_revoked: Called when a request fails because the certificate of either side is revoked.
+    """
 
     def __init__(self, address: str, credentials: Credentials, connect_seconds: float = 0.0) -> None:
         self.credentials = credentials
@@ -132,9 +143,12 @@ class PeerClient:
         return key.round
 
     async def complete_snapshot(self, most: int, timeout: float = 30.0, *, of_script: bool = False) -> bytearray:
-        """Return the training state as a packed `Snapshot` of at most `most` bytes. timeout: how long to wait while no data arrives.
+        """Return the training state as a packed `Snapshot` of at most `most` bytes.
 
-        of_script: as in `PeerService`."""
+        Args:
+            timeout: How long to wait while no data arrives.
+            of_script: Return the state that the peer's script last saved instead.
+        """
         return await self._read_bytes(wire.SnapshotRequest(complete=True, of_script=of_script), most, timeout)
 
     async def script_weights(self, most: int, timeout: float) -> bytearray:
@@ -195,8 +209,10 @@ class PeerClient:
     ) -> ExchangeKey:
         """Receive a snapshot, and return the key of its frames, which contains the round.
 
-        allocate: returns a buffer for a number of bytes. timeout, frame_timeout: seconds for the whole snapshot and for each frame, or
-        None."""
+        Args:
+            allocate: Returns a buffer for a number of bytes.
+            timeout, frame_timeout: Seconds for the whole snapshot and for each frame, or None.
+        """
         channel = await self._open_channel()
         method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = channel.unary_stream(
             f"/{PACKAGE_SERVICE}/Snapshot", wire.SnapshotRequest.SerializeToString

@@ -3,7 +3,8 @@
     tag u64 | round u64 | phase u32 | dtype u8 | 3 zero bytes | total u64 | offset u64 | piece
 
 `tag` is a random number that the receiver chose for this link or request. `total` is the size of the vector in bytes, and `offset` is the
-position of the piece in it. A frame has no checksum, because it travels over TLS or through the memory of one machine."""
+position of the piece in it. A frame has no checksum, because it is sent over TLS or through the memory of one host.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,11 @@ as long with 16 MiB. The large pieces also blocked the event loop."""
 
 
 class ExchangeKey(NamedTuple):
-    """Identifies an exchange between two peers. phase: distinguishes the exchanges of one round."""
+    """Identifies an exchange between two peers.
+
+    Attributes:
+        phase: Distinguishes the exchanges of one round.
+    """
 
     round: int
     phase: int
@@ -42,7 +47,11 @@ _DTYPES: Final = {int(dtype): dtype for dtype in DType}
 
 
 class Frame(NamedTuple):
-    """A received frame. payload: the piece, as a view into the message."""
+    """A received frame.
+
+    Attributes:
+        payload: The piece, as a view into the message.
+    """
 
     key: ExchangeKey
     total: int
@@ -52,7 +61,12 @@ class Frame(NamedTuple):
 
 
 class Malformed(NamedTuple):
-    """An invalid frame. reason: as in README.md. key: None if the frame is too short for a header or has a wrong tag."""
+    """An invalid frame.
+
+    Attributes:
+        reason: One of the reasons that README.md lists.
+        key: None if the frame is too short for a header or has a wrong tag.
+    """
 
     reason: str
     key: ExchangeKey | None = None

@@ -35,12 +35,14 @@ NUM_PINGS: Final = 60
 class Traffic:
     """The traffic with one neighbour since the start of this process. The bytes include headers.
 
-    late_payloads: the number of vectors that arrived after their exchange had ended.
-    round_trip_seconds: of the latest ping. NaN before the first one, and while the neighbour does not answer.
-    min_round_trip_seconds: the shortest recent one on the present link. 0 before the second ping.
-    data_plane: how vectors travel over the present link: `grpc`, `local` (shared memory of one machine) or `memory` (within one
-    process).
-    forwarder: what forwards the bytes of the present link, such as "peer 0" or an address. Empty for a direct link."""
+    Attributes:
+        late_payloads: The number of vectors that arrived after their exchange had ended.
+        round_trip_seconds: The round-trip time of the latest ping. NaN before the first one, and while the neighbour does not answer.
+        min_round_trip_seconds: The shortest recent one on the current link. 0 before the second ping.
+        data_plane: How vectors are sent over the current link: `grpc`, `local` (shared memory of one host) or `memory` (within one
+            process).
+        forwarder: What forwards the bytes of the current link, such as "peer 0" or an address. Empty for a direct link.
+    """
 
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -54,8 +56,13 @@ class Traffic:
 class ControlSender:
     """Sends the control messages of one link in order. They wait in `queue` while the remote peer reads slowly.
 
-    down: a future that is done when the link has ended. close: ends the link with a reason.
-    frames_needed: the number of sent frames up to the end of the last vector of an exchange that is not atomic."""
+    Args:
+        down: A future that is done when the link has ended.
+        close: Ends the link with a reason.
+
+    Attributes:
+        frames_needed: The number of sent frames up to the end of the last vector of an exchange that is not atomic.
+    """
 
     def __init__(
         self, stream: MessageStream, down: asyncio.Future[str], traffic: Traffic, close: Callable[[str], None]

@@ -39,7 +39,7 @@ class LossReason(enum.StrEnum):
     """Why an exchange with a neighbour failed."""
 
     DEADLINE = "deadline"  # this peer cancelled the exchange, usually at its deadline
-    DECLINED = "declined"  # the neighbour cancelled the exchange or does not take part in it
+    DECLINED = "declined"  # the neighbour cancelled the exchange or does not participate in it
     STALE = "stale"  # the neighbour or this peer has already continued with later exchanges
     LINK_DOWN = "link_down"  # there is no link to the neighbour, or it broke during the exchange
     LEFT = "left"  # the neighbour has left the run, or this peer is stopping
@@ -47,7 +47,12 @@ class LossReason(enum.StrEnum):
 
 
 class Outcome(NamedTuple):
-    """The result of an exchange with `peer`. lost: why it failed; None if it succeeded. seconds: how long it took."""
+    """The result of an exchange with `peer`.
+
+    Attributes:
+        lost: Why it failed; None if it succeeded.
+        seconds: How long it took.
+    """
 
     peer: int
     lost: LossReason | None
@@ -70,8 +75,11 @@ class ExchangeLink(Protocol):
 class ExchangeHandle:
     """An exchange with another peer. It uses the memory of the vectors until it ends. For the parameters, see `Transport.exchange`.
 
-    outcome: a future that never has an exception, and that the transport never cancels.
-    payload: the vector to send, until the link has written it. link: None before the link has opened the exchange."""
+    Attributes:
+        outcome: A future that never has an exception, and that the transport never cancels.
+        payload: The vector to send, until the link has written it.
+        link: None before the link has opened the exchange.
+    """
 
     def __init__(
         self,
@@ -143,7 +151,11 @@ class ExchangeHandle:
         return self._inbound is None or self._inbound.is_complete
 
     def fail(self, reason: LossReason, abort_reason: wire.AbortReason.ValueType | None = None) -> None:
-        """End the exchange without success. abort_reason: the reason that is sent to the remote peer. None: send nothing."""
+        """End the exchange without success.
+
+        Args:
+            abort_reason: The reason that is sent to the remote peer. None: send nothing.
+        """
         if self.is_open:
             if abort_reason is not None and self.link is not None:
                 self.link.send_abort(self.key, abort_reason)

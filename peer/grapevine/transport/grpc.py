@@ -3,7 +3,7 @@
 Each pair of peers has one gRPC channel with two streams that stay open: `Control` transfers control messages as protobuf, and `Exchange`
 transfers vectors as binary frames. The connecting peer first performs the handshake on `Control`. Then it opens `Exchange` and presents the
 session token that it received in the handshake. From the token, the accepting peer determines the link to which the stream belongs. Between
-peers on one machine, a local connection (local.py) replaces the `Exchange` stream.
+peers on one host, a local connection (local.py) replaces the `Exchange` stream.
 
 gRPC passes the messages of both streams on as bytes, without parsing them. So the link can refuse a single invalid message. If gRPC parsed
 the messages, an invalid one would end the stream.
@@ -89,7 +89,9 @@ class PeerService(Protocol):
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         """Return the training state as a packed `Snapshot` [n bytes] that never changes, or None. This may wait for the end of a round.
 
-        of_script: return the state that the script of this peer has last saved instead."""
+        Args:
+            of_script: Return the state that the script of this peer has last saved instead.
+        """
 
     async def answer(self, question: bytes, /) -> Tensor | None:
         """Return the reply to `PeerClient.ask_script` as bytes [n], or None."""
@@ -99,9 +101,12 @@ class PeerService(Protocol):
 
 
 class GrpcTransport(Transport):
-    """listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port.
+    """A transport over gRPC with mutual TLS.
 
-    forwarders: addresses at which it registers besides those of other peers (forwarding/)."""
+    Args:
+        listen: The "host:port" at which other peers can connect to this one. Port 0 selects a free port.
+        forwarders: Addresses at which it registers besides those of other peers (forwarding/).
+    """
 
     def __init__(
         self,
@@ -270,7 +275,11 @@ class GrpcTransport(Transport):
     async def _run_streams(
         self, session: Handshake, control: GrpcStream, frames: GrpcStream | LocalConnection, certificate: bytes | None
     ) -> None:
-        """Run a link until it ends. certificate: that of the remote peer, if it is known."""
+        """Run a link until it ends.
+
+        Args:
+            certificate: The remote peer's certificate, if it is known.
+        """
         with contextlib.ExitStack() as cleanup:
             if self._credentials.revocations is not None:
                 cleanup.callback(self._spawn(self._close_when_revoked(session, certificate), "check revocation").cancel)

@@ -1,6 +1,7 @@
-"""Opens gRPC channels with suitable options and TLS credentials, and explains the errors of gRPC in readable sentences.
+"""Opens gRPC channels with suitable options and TLS credentials, and explains the errors of gRPC in readable messages.
 
-This module must not import torch, because commands such as `grapevine status` use it and must start quickly."""
+This module must not import torch, because commands such as `grapevine status` use it and must start quickly.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +70,9 @@ def _keepalive_options(timeout: float) -> list[tuple[str, int]]:
 def channel_options(timeout: float | None) -> list[tuple[str, int]]:
     """Return the gRPC options that both ends of a connection need.
 
-    timeout: see `open_channel`. None inside a tunnel, where pings would wait behind its buffers. Its own connections detect a loss."""
+    Args:
+        timeout: See `open_channel`. None inside a tunnel, where pings would wait behind its buffers. Its own connections detect a loss.
+    """
     return [
         *([] if timeout is None else _keepalive_options(timeout)),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -105,10 +108,13 @@ def open_channel(
     *,
     is_tunneled: bool = False,
 ) -> grpc.aio.Channel:
-    """Return a channel to the peer at an address. name: a name that the certificate of that peer must contain.
+    """Return a channel to the peer at an address.
 
-    timeout: seconds for one attempt to connect, which needs at least three round trips. It also lengthens STALL_SECONDS.
-    pinned: the only certificate that the peer may present (pinning.py). None: any certificate from a trusted authority."""
+    Args:
+        name: A name that the certificate of that peer must contain.
+        timeout: Seconds for one attempt to connect, which needs at least three round trips. It also lengthens STALL_SECONDS.
+        pinned: The only certificate that the peer may present (pinning.py). None: any certificate from a trusted authority.
+    """
     tls = grpc.ssl_channel_credentials(pinned or credentials.authorities, credentials.key, credentials.certificate)
     options = [
         # By default, gRPC would pause up to 120 s between two attempts.

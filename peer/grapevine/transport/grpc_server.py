@@ -36,7 +36,11 @@ class Handshakes:
             self._open.append(now)
 
     def authenticate(self, client: str, *, has_checked: bool) -> None:
-        """Record a call from this address and port. has_checked: whether the client has first fetched the certificate (pinning.py)."""
+        """Record a call from this address and port.
+
+        Args:
+            has_checked: Whether the client has first fetched the certificate (pinning.py).
+        """
         with self._lock:
             if client in self._clients:
                 return
@@ -85,7 +89,11 @@ async def start_server(
     timeout: float | None,
     handshakes: Handshakes,
 ) -> tuple[grpc.aio.Server, int]:
-    """Return a running server and its port. Raises OSError. timeout: as in `channel_options`."""
+    """Return a running server and its port. Raises OSError.
+
+    Args:
+        timeout: The connection timeout in seconds, or None for a server behind tunnels, which sends no keepalive pings.
+    """
     server = grpc.aio.server(options=server_options(timeout), maximum_concurrent_rpcs=max_calls)
     server.add_generic_rpc_handlers([_Recording(each, handshakes, credentials) for each in handlers])
     own = grpc.ssl_server_certificate_configuration(
@@ -93,7 +101,7 @@ async def start_server(
     )
     fetch: Any = (
         handshakes.begin
-    )  # gRPC asks for a newer certificate before each handshake, and None keeps the present one
+    )  # gRPC asks for a newer certificate before each handshake, and None keeps the current one
     try:
         port = server.add_secure_port(
             listen, grpc.dynamic_ssl_server_credentials(own, fetch, require_client_authentication=True)

@@ -37,7 +37,9 @@ def certificate_names(context: Context) -> frozenset[str]:
 class GrpcStream:
     """One end of a gRPC stream: a call of this peer, or the context of a call that it serves.
 
-    over: is done after `close`. gRPC ends a stream when the method that serves it returns, so that method waits for this future."""
+    Attributes:
+        over: Is done after `close`. gRPC ends a stream when the method that serves it returns, so that method waits for this future.
+    """
 
     def __init__(self, call: Call | Context) -> None:
         self._call = call

@@ -32,8 +32,11 @@ _QUOTED: Final = 64  # how many characters of a text from the remote peer an err
 class Identity:
     """Identifies a process of a peer. Two peers can have a link only if all fields except `peer` and `process` are equal.
 
-    fingerprint: a hash of the names, shapes and dtypes in the model. settings: the options that must be equal on all peers, as text.
-    process: a number that differs between two processes of one peer."""
+    Attributes:
+        fingerprint: A hash of the names, shapes and dtypes in the model.
+        settings: The options that must be equal on all peers, as text.
+        process: A number that differs between two processes of one peer.
+    """
 
     run: str
     peer: int
@@ -47,9 +50,13 @@ class Identity:
 class Handshake:
     """The result of a successful handshake with process `process` of `peer`.
 
-    tag_out, tag_in: the random numbers in each sent and each received frame, so that the peers refuse data of other links.
-    socket_name: the Unix socket for a faster connection on the same machine, or "". grace_seconds: see `Transport`.
-    is_from_lower: whether the peer with the lower id has opened the connection. forwarder: its name, or "" for a direct link."""
+    Attributes:
+        tag_out, tag_in: The random numbers in each sent and each received frame, so that the peers refuse data of other links.
+        socket_name: The Unix socket for a faster connection on the same host, or "".
+        grace_seconds: See `Transport`.
+        is_from_lower: Whether the peer with the lower id has opened the connection.
+        forwarder: Its name, or "" for a direct link.
+    """
 
     peer: int
     num_peers: int
@@ -69,17 +76,20 @@ class Handshake:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why two peers can not connect. sentence: the explanation for the user.
+    """Why two peers can not connect.
 
-    field: the setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello, duplicate,
-    data, revoked, or the name of an option."""
+    Attributes:
+        sentence: The explanation for the user.
+        field: The setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello,
+            duplicate, data, revoked, or the name of an option.
+    """
 
     field: str
     sentence: str
 
 
 def other_release(release: str) -> str:
-    """Return the end of a sentence about a peer with this version of Grapevine. It is empty if this peer has the same one."""
+    """Return the end of a message about a peer with this version of Grapevine. It is empty if this peer has the same one."""
     if (release := release or "0.1.0") == __version__:  # 0.1.0 does not send its version
         return ""
     return f"has Grapevine {_quote(release)} instead of {__version__}; install the same version on all hosts"
@@ -103,8 +113,10 @@ def check_hello(
 ) -> Refusal | None:
     """Return None if both peers can train together. Otherwise return the first difference between them.
 
-    expected_peer: the peer to which this peer wanted to connect. None if the remote peer has opened the connection.
-    certificate_names: the names in the TLS certificate of the remote peer, which must contain its id. None: they need no check."""
+    Args:
+        expected_peer: The peer to which this peer wanted to connect. None if the remote peer has opened the connection.
+        certificate_names: The names in the TLS certificate of the remote peer, which must contain its id. None: they need no check.
+    """
     name = f"peer {remote.peer}"
     if remote.run != local.run:
         return Refusal("run", f"{name} belongs to run {_quote(remote.run)}, but this peer to run {_quote(local.run)}")
@@ -144,7 +156,11 @@ def _printable(text: str) -> str:
 
 
 def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
-    """Return why the remote peer refuses the connection, or None if it accepts it. message: the answer of that peer."""
+    """Return why the remote peer refuses the connection, or None if it accepts it.
+
+    Args:
+        message: The answer of that peer.
+    """
     answer = parse_control(message)
     if answer is None or answer.WhichOneof("body") != "verdict":
         return Refusal("hello", f"peer {peer} sent no verdict")

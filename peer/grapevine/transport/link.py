@@ -85,9 +85,14 @@ class Listener(Protocol):
 class Link:
     """The connection to one other peer. `run` transfers its messages until it ends.
 
-    oldest_valid: all exchanges with a smaller key are over.
-    local_control: a faster control stream between two peers on one machine. The link then sends on this one, and reads both.
-    down: a future with the reason for the end of the link. is_faulty: whether the remote peer has sent invalid data, which ended it."""
+    Args:
+        oldest_valid: All exchanges with a smaller key are over.
+        local_control: A faster control stream between two peers on one host. The link then sends on this one, and reads both.
+
+    Attributes:
+        down: A future with the reason for the end of the link.
+        is_faulty: Whether the remote peer has sent invalid data, which ended it.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""A fast connection between two peers on one machine: a Unix socket for control messages, and shared memory for vectors.
+"""A fast connection between two peers on one host: a Unix socket for control messages, and shared memory for vectors.
 
 Each peer has a segment of shared memory to which only this peer writes. It has SLOTS places, which the frames (pieces of vectors) use in
 turn. The other peer reads them there. So each peer copies a frame at most once. The messages on the socket have a type and a number:
@@ -10,7 +10,7 @@ turn. The other peer reads them there. So each peer copies a frame at most once.
 **Connecting.** The two peers have already authenticated each other over gRPC. The accepting peer has sent the name of its Unix socket,
 which is in the abstract namespace of Linux. The connecting peer presents the session token of the link on this socket. Each peer opens the
 segment of the other one through /proc, which Linux allows only for processes of the same user. If a local connection is impossible (another
-machine, container, user or operating system), frames use gRPC.
+host, container, user or operating system), frames use gRPC.
 """
 
 from __future__ import annotations
@@ -45,9 +45,11 @@ _PLACE = struct.Struct("<II")  # the id of a process, and the number of its open
 
 
 class LocalConnection:
-    """One end of a connection between two peers on one machine. It is the stream of control messages, and `frames` is that of vectors.
+    """One end of a connection between two peers on one host. It is the stream of control messages, and `frames` is that of vectors.
 
-    sent, received: the segments of shared memory to which this peer and the remote peer write."""
+    Args:
+        sent, received: The segments of shared memory to which this peer and the remote peer write.
+    """
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, sent: mmap.mmap, received: mmap.mmap
@@ -156,7 +158,11 @@ def _start_of(frame: int) -> int:
 
 
 class LocalSocket:
-    """Accepts the connections that are `expected`, by session token. name: that of the Unix socket; "" while there is none."""
+    """Accepts the connections that are `expected`, by session token.
+
+    Attributes:
+        name: The name of the Unix socket; "" while there is none.
+    """
 
     def __init__(self, expected: Mapping[int, asyncio.Future[Any]]) -> None:
         self.name = ""
@@ -195,7 +201,7 @@ class LocalSocket:
 
 
 async def connect_local(name: str, token: int) -> LocalConnection | None:
-    """Connect to the Unix socket of a peer on the same machine, with the session token. Return None if that is impossible."""
+    """Connect to the Unix socket of a peer on the same host, with the session token. Return None if that is impossible."""
     if not CAN_SHARE:
         return None
     sock, writer, connection = socket.socket(socket.AF_UNIX), None, None
@@ -219,8 +225,13 @@ async def _share_memory(
 ) -> tuple[mmap.mmap, mmap.mmap]:
     """Create a segment of shared memory, to which this peer will write, and open that of the remote peer. Return both.
 
-    token: the content of the segments at first. It shows that the opened one is the right one, because the processes of a container have
-    other ids. Raises OSError if the remote process belongs to another user, for instance."""
+    Args:
+        token: The content of the segments at first. It shows that the opened one is the right one, because the processes of a container
+            have other ids.
+
+    Raises:
+        OSError: If the remote process belongs to another user, for instance.
+    """
     file = os.memfd_create("grapevine")
     try:
         os.ftruncate(file, SEGMENT_BYTES)

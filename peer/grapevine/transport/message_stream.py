@@ -14,7 +14,11 @@ Bytes: TypeAlias = bytes | memoryview
 
 
 class StreamClosed(Exception):
-    """A stream has ended. refused: if an invalid message ended it, the reason under which the daemon counts this message."""
+    """A stream has ended.
+
+    Args:
+        refused: If an invalid message ended it, the reason under which the daemon counts this message.
+    """
 
     def __init__(self, why: str, refused: str = "") -> None:
         super().__init__(why)
@@ -41,7 +45,10 @@ _DUE = struct.Struct("<d")
 class SlowNetwork:
     """The emulated network connection of one peer, for example for `grapevine up --scenario wan`. Lost packets are not emulated.
 
-    latency, jitter: the delay of a message in seconds, and the mean of an additional random one. bandwidth: in bytes per second."""
+    Attributes:
+        latency, jitter: The delay of a message in seconds, and the mean of an additional random one.
+        bandwidth: In bytes per second.
+    """
 
     latency: float
     jitter: float = 0.0
@@ -54,7 +61,11 @@ class SlowNetwork:
         self._random = random.Random(self.seed)
 
     def due(self, num_bytes: int, now: float, *, shares_uplink: bool) -> float:
-        """Return when a message arrives that is sent now. shares_uplink: whether it waits for earlier ones; control messages don't."""
+        """Return when a message arrives that is sent now.
+
+        Args:
+            shares_uplink: Whether it waits for earlier ones; control messages don't.
+        """
         sent = now
         if shares_uplink and self.bandwidth < math.inf:
             sent = self._uplink_free = max(now, self._uplink_free) + num_bytes / self.bandwidth
@@ -62,7 +73,7 @@ class SlowNetwork:
 
 
 class SlowStream:
-    """The sender adds the time of arrival to each message, and the receiver waits until then. Both must run on the same machine."""
+    """The sender adds the time of arrival to each message, and the receiver waits until then. Both must run on the same host."""
 
     def __init__(self, stream: MessageStream, network: SlowNetwork, *, shares_uplink: bool) -> None:
         self._stream = stream

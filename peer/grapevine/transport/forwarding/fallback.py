@@ -21,7 +21,11 @@ class Fallback:
         self._num_attempts = Counter[int]()
 
     def choose(self, missing: Mapping[int, Sequence[Route]], now: float) -> dict[int, Route]:
-        """Return the routes to try now. missing: the open routes to each neighbour that has neither a link nor a running attempt."""
+        """Return the routes to try now.
+
+        Args:
+            missing: The open routes to each neighbour that has neither a link nor a running attempt.
+        """
         self._due_at = {
             other: self._due_at.get(other, now + HEAD_START_SECONDS * (2 if other < self._peer else 1))
             for other, routes in missing.items()

@@ -34,7 +34,11 @@ REVOCATION_SECONDS: Final = 1.0
 
 @dataclass(eq=False, slots=True)
 class _Registration:
-    """tokens: those of the tunnels that the peer has not been asked to accept yet."""
+    """A peer that is registered at this forwarder.
+
+    Attributes:
+        tokens: The tokens of the tunnels that the peer has not been asked to accept yet.
+    """
 
     peer: int
     run: str
@@ -46,7 +50,7 @@ class Forwarder:
     """Serves the `Forwarding` service of gossip.proto. Its server has checked the certificate of each client.
 
     Args:
-        on_refused: Called with a sentence for each request that is not allowed.
+        on_refused: Called with a message for each request that is not allowed.
         run: The only run whose peers may register; None: that of the first peer, until all have left.
         peer: The id of the peer that forwards; None for a standalone forwarder.
 

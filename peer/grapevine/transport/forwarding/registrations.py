@@ -37,7 +37,11 @@ MAX_RETRY_SECONDS: Final = 10.0
 
 
 class Route(NamedTuple):
-    """A way to a peer. forwarder: the name that users see, or "" if the address is that of the peer itself."""
+    """A route to a peer.
+
+    Attributes:
+        forwarder: The name that users see, or "" if the address is that of the peer itself.
+    """
 
     address: str
     forwarder: str = ""
@@ -45,7 +49,11 @@ class Route(NamedTuple):
 
 @dataclass(slots=True)
 class _Candidate:
-    """update: the last message of the forwarder, while this peer is registered there."""
+    """A forwarder at which this peer may register.
+
+    Attributes:
+        update: The last message of the forwarder, while this peer is registered there.
+    """
 
     task: asyncio.Task[None] | None = None
     update: wire.ForwarderUpdate | None = None
@@ -84,7 +92,7 @@ class Registrations:
         self._members = new | active
 
     def routes(self, peer: int) -> list[Route]:
-        """Return the ways to a peer that are open now, the best one first."""
+        """Return the routes to a peer that are open now, the best one first."""
         found = []
         for address, candidate in (self._given | self._members).items():
             if (update := candidate.update) is None:

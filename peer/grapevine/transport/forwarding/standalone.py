@@ -1,6 +1,7 @@
-"""A forwarder that is no peer. It needs neither torch nor the data, and keeps nothing over a restart.
+"""A forwarder that is not a peer. It needs neither torch nor the data, and keeps nothing over a restart.
 
-Scripts find their run through its registered peers. If it has none, it allows one script to begin a new run."""
+Scripts find their run through its registered peers. If it has none, it allows one script to begin a new run.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +29,12 @@ CLAIM_SECONDS: Final = 30.0
 
 
 class StandaloneForwarder(Forwarder):
-    """port: where it listens. handshakes: counts the clients that do not authenticate."""
+    """The service behind `grapevine forward`.
+
+    Attributes:
+        port: Where it listens.
+        handshakes: Counts the clients that do not authenticate.
+    """
 
     def __init__(self, credentials: Credentials, on_refused: Callable[[str], object], wait_seconds: float) -> None:
         super().__init__(credentials, on_refused)
@@ -73,9 +79,14 @@ async def serve_forwarder(
     wait_seconds: float = RETURN_SECONDS,
     on_refused: Callable[[str], object] = lambda sentence: None,
 ) -> AsyncIterator[StandaloneForwarder]:
-    """Run a forwarder inside a `with` block. Raises OSError if it can't listen.
+    """Run a forwarder inside a `with` block.
 
-    wait_seconds: how long it waits for the peers of an earlier run, before a new run may begin."""
+    Args:
+        wait_seconds: How long it waits for the peers of an earlier run, before a new run may begin.
+
+    Raises:
+        OSError: If it can't listen.
+    """
     forwarder = StandaloneForwarder(credentials, on_refused, wait_seconds)
     handlers = forwarder.handler(), forwarder.rendezvous_handler()
     server, forwarder.port = await start_server(

@@ -33,7 +33,10 @@ def is_route(address: str) -> bool:
 
 
 class ByteStream(Protocol):
-    """Both methods raise StreamClosed or OSError when the stream has ended."""
+    """One side of a tunnel.
+
+    Both methods raise StreamClosed or OSError when the stream has ended.
+    """
 
     async def read(self) -> bytes: ...
 
