@@ -1,1 +1,1 @@
-"""Cluster membership and failure detection, for gossip and for shared batches. No clock, socket, thread or log: time is an argument."""
+"""Cluster membership and failure detection, for gossip and for loader sharding. No clock, socket, thread or log: time is an argument."""

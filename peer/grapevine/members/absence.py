@@ -1,11 +1,10 @@
-"""For how long a training with private data has gone on without the data of one site. protocols/gossip/scripts/missing_sites.py measures
-this."""
+"""Describes how long federated training continued without the data of one site. protocols/gossip/scripts/missing_sites.py measures this."""
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-#: Why the data of a site can be missing, each with its text for people.
+#: Why the data of a site can be missing, each with its user-facing text.
 CAUSES: Final = {
     "absent": "it never joined",
     "lost": "it failed or is unreachable",
@@ -13,12 +12,15 @@ CAUSES: Final = {
     "ended": "its training ended early",
     "stalled": "its training stalled",
 }
-#: A model has probably forgotten a site after so many steps without it.
+#: A model has probably forgotten a site after this many steps without it.
 FORGETTING_STEPS: Final = 10
 
 
 class Absence(NamedTuple):
-    """proto/grapevine/v1/gossip.proto explains all fields."""
+    """How long, and why, the data of one site were missing.
+
+    proto/grapevine/v1/gossip.proto explains all fields.
+    """
 
     site: int
     seconds: float = 0.0
@@ -35,7 +37,11 @@ class Absence(NamedTuple):
         return has_texts and 0 <= self.site < num_slots and all(0 <= each < 1 << 53 for each in numbers)
 
     def sentence(self, *, has_ended: bool) -> str:
-        """Return the text for the summary and the page. has_ended: whether the training is over."""
+        """Return the text for the summary and the page.
+
+        Args:
+            has_ended: Whether the training is over.
+        """
         data = f"the data of peer {self.site}{self.host and f' on {self.host}'}"
         total, last = _span(self.seconds, self.steps), _span(self.last_seconds, self.last_steps)
         if not self.cause:

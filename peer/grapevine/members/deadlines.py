@@ -17,9 +17,11 @@ from typing import Final
 class DeadlineBounds:
     """Limits for the seconds that a peer waits for the vector of a neighbour after the end of a round.
 
-    most: also applies until `warm_up` exchanges with the neighbour have ended, because the usual delay is not known before.
-    mads: how far the deadline is above the median of the recent delays, in median absolute deviations. With a greater value, fewer late
-    vectors are lost, but peers wait longer for failed neighbours."""
+    Attributes:
+        most: Also applies until `warm_up` exchanges with the neighbour have ended, because the usual delay is not known before.
+        mads: How far the deadline is above the median of the recent delays, in median absolute deviations. With a greater value, fewer late
+            vectors are lost, but peers wait longer for failed neighbours.
+    """
 
     least: float
     most: float
@@ -50,7 +52,11 @@ class NeighborDeadlines:
         self._seconds[peer].append(seconds)
 
     def seconds(self, peer: int, round_seconds: float) -> float:
-        """Return how long to wait for that peer. round_seconds: a typical round, because a healthy neighbour may be one round behind."""
+        """Return how long to wait for that peer.
+
+        Args:
+            round_seconds: A typical round, because a healthy neighbour may be one round behind.
+        """
         recent = self._seconds.get(peer, ())
         if len(recent) < self._bounds.warm_up:
             return self._bounds.most
@@ -66,9 +72,13 @@ LONGEST_PAUSE: Final = 60.0
 
 @dataclass(slots=True)
 class _Silence:
-    """not_closed: the first round that the suspect is not known to have closed.
+    """The back-off state of one suspect.
 
-    until: the end of the pause; inf before it has begun. is_over: whether it has ended, so that the peer is no suspect at present."""
+    Attributes:
+        not_closed: The first round that the suspect is not known to have closed.
+        until: The end of the pause; inf before it has begun.
+        is_over: Whether it has ended, so that the peer is currently not a suspect.
+    """
 
     not_closed: int
     pause: float

@@ -26,7 +26,10 @@ ALONE_ROUNDS = 5
 
 
 class Digest(NamedTuple):
-    """proto/grapevine/v1/gossip.proto explains all fields."""
+    """The statistics that a peer publishes.
+
+    proto/grapevine/v1/gossip.proto explains all fields.
+    """
 
     seconds: float = 0.0
     samples: int = 0

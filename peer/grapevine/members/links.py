@@ -8,10 +8,10 @@ from typing import Final, NamedTuple, TypeAlias
 
 #: The routes of a link, the worst one first.
 ROUTES: Final = ("missing", "connecting", "forwarded", "direct")
-#: A digest has at most so many links, so that 32 records fit into one control message.
+#: A digest has at most this many links, so that 32 records fit into one control message.
 MAX_LINKS: Final = 16
 MAX_FORWARDER: Final = 48
-#: A sentence names at most so many links.
+#: A message names at most this many links.
 MAX_NAMED: Final = 4
 
 #: The two peers of a link, the lower id first.
@@ -50,7 +50,7 @@ def format_round_trip(seconds: float) -> str:
 
 
 def describe(links: Mapping[Pair, LinkStatus], route: str) -> str:
-    """Return a sentence about the links with this route, or "" if there are none."""
+    """Return a message about the links with this route, or "" if there are none."""
     names = [_name(pair, link) for pair, link in links.items() if link.route == route]
     more = f", and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     noun = "links" if len(names) > 1 else "link"

@@ -1,4 +1,4 @@
-"""What a peer whose trainer is a script publishes, so that all peers can size their parts and end with the same model."""
+"""What a peer whose trainer is a script publishes, so that all peers can size their shards and end with the same model."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ MAX_RATES: Final = 4
 
 
 class LoopProgress(NamedTuple):
-    """proto/grapevine/v1/gossip.proto explains all fields."""
+    """The progress of a script's training loop.
+
+    proto/grapevine/v1/gossip.proto explains all fields.
+    """
 
     round: int = 0
     steps: int = 0

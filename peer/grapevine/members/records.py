@@ -35,7 +35,7 @@ MAX_CHECKPOINTS: Final = 8
 MAX_EPOCH: Final = 1 << 20
 #: The epoch may also increase by at most this number at once. This limit applies after this peer has made its first proposal.
 MAX_EPOCH_STEP: Final = 1 << 18
-#: Seconds for which a lost member keeps its slot. After that, a new machine can take the slot.
+#: Seconds for which a lost member keeps its slot. After that, a new peer can take the slot.
 SLOT_KEPT_SECONDS: Final = 30.0
 MAX_ADDRESS: Final = 255
 
@@ -72,9 +72,13 @@ class Checkpoint(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """The view that a peer proposes for the next sum, and its training state (protocols/gossip/views.py).
+    """The view that a peer proposes for the next all-reduce, and its training state (protocols/gossip/views.py).
 
-    members: a hash of the proposed peers. round: the next one. finished_in: the id of the view whose sum produced the state."""
+    Attributes:
+        members: A hash of the proposed peers.
+        round: The next round.
+        finished_in: The id of the view whose all-reduce produced the state.
+    """
 
     epoch: int = 0
     members: int = 0
@@ -110,7 +114,7 @@ class Member(NamedTuple):
     age_seconds: float = 0.0
 
     def takes_part(self, round: int) -> bool:
-        """Return whether this peer takes part in that round. The result is also True for rounds before its first one."""
+        """Return whether this peer participates in that round. The result is also True for rounds before its first one."""
         return round < self.round if self.has_left else self.state is not State.STARTING
 
     @property
@@ -122,21 +126,29 @@ class Member(NamedTuple):
 
 
 class Held(NamedTuple):
-    """A record that this peer has stored. published_at: when the other peer published it, on the clock of this peer."""
+    """A record that this peer has stored.
+
+    Attributes:
+        published_at: When the other peer published it, on the clock of this peer.
+    """
 
     member: Member
     published_at: float
 
 
 class NewRecord(NamedTuple):
-    """A record that has replaced an older one. before: None if it is the first record of its slot."""
+    """A record that has replaced an older one.
+
+    Attributes:
+        before: None if it is the first record of its slot.
+    """
 
     before: Member | None
     after: Member
 
     @property
     def is_urgent(self) -> bool:
-        """Whether all peers need this change at once, because it can change who takes part or who is reachable."""
+        """Whether all peers need this change at once, because it can change who participates or who is reachable."""
         before, after = self
         if before is None or before.process != after.process or before.incarnation != after.incarnation:
             return True
@@ -167,13 +179,18 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
 
 
 class Members:
-    """The newest record of each slot (`held`), and for each link the records that must still be sent on it. So the memory has a
-    bound: one record for each slot, and one number for each slot and link.
+    """The newest record of each slot (`held`), and for each link the records that must still be sent on it.
 
-    neighbors: returns the peers with a permanent link to a slot. They receive its record directly, so this peer does not forward it to
-    them.
-    all_train: whether a slot without a record takes part, as in simulations. Otherwise such a slot is empty.
-    rival: a newer record for the slot of this process, which another process has written."""
+    So the memory has a bound: one record for each slot, and one number for each slot and link.
+
+    Args:
+        all_train: Whether a slot without a record participates, as in simulations. Otherwise such a slot is empty.
+
+    Attributes:
+        neighbors: Returns the peers with a permanent link to a slot. They receive its record directly, so this peer does not forward it to
+            them.
+        rival: A newer record for the slot of this process, which another process has written.
+    """
 
     def __init__(self, slot: int, num_slots: int, *, process: int = 0, all_train: bool = False) -> None:
         self.slot = slot
@@ -265,7 +282,11 @@ class Members:
         self._unsent.pop(peer, None)
 
     def unsent(self, peer: int, now: float, only: Collection[int] | None = None) -> list[Member]:
-        """Return the records for the next message to a neighbour, the oldest change first. only: the permitted slots. None: all."""
+        """Return the records for the next message to a neighbour, the oldest change first.
+
+        Args:
+            only: The permitted slots. None: all.
+        """
         slots = (slot for slot in self._unsent.get(peer, ()) if only is None or slot in only)
         return [self._as_of(slot, now) for slot in islice(slots, MAX_IN_MESSAGE)]
 
@@ -303,7 +324,11 @@ class Members:
     def reachable(
         self, links: Collection[int], neighbors: Callable[[int], Collection[int]], forwards: Callable[[int], bool]
     ) -> set[int]:
-        """Return the peers to which a path of working links leads, over peers for which `forwards` is true. links: those of this peer."""
+        """Return the peers to which a path of working links leads, over peers for which `forwards` is true.
+
+        Args:
+            links: This peer's links.
+        """
         found = [j for j in neighbors(self.slot) if j in links and forwards(j)]
         reached = {self.slot, *found}
         for i in found:  # it grows meanwhile
@@ -315,7 +340,11 @@ class Members:
 
 
 class StartState(NamedTuple):
-    """The state with which all peers begin. owner: the peer that sends its checkpoint to the others, or None if none needs it."""
+    """The state with which all peers begin.
+
+    Attributes:
+        owner: The peer that sends its checkpoint to the others, or None if none needs it.
+    """
 
     round: int
     samples_clock: int
@@ -327,10 +356,15 @@ def choose_start(
 ) -> StartState:
     """Return the checkpoint with which all peers begin. It depends only on their records, so all make the same choice.
 
-    offers: the checkpoints of each peer. The one with the greatest sample clock is chosen, and peers without one of the same round receive
-    it. So a run can continue with lost disks and with another number of peers. Without any, the run begins with a new model.
-    common: prefer the newest round of which all peers have a checkpoint. With `barrier`, the result is then as without the interruption.
-    parameter_server: if it has checkpoints, one of them is used, because only this peer has the state of the optimizer."""
+    The checkpoint with the greatest sample clock is chosen, and peers without one of the same round receive it. So a run can continue with
+    lost disks and with another number of peers. Without any, the run begins with a new model.
+
+    Args:
+        offers: The checkpoints of each peer.
+        common: Prefer the newest round of which all peers have a checkpoint. With `barrier`, the result is then as without the
+            interruption.
+        parameter_server: If it has checkpoints, one of them is used, because only this peer has the state of the optimizer.
+    """
     if common:
         rounds = set.intersection(*({own.round for own in offers[peer]} for peer in offers))
         if rounds:
