@@ -28,7 +28,7 @@ ANY_MEMBER = "member.grapevine"
 _CURVE = ec.SECP256R1()
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 # Certificates are valid for a very long time. A shorter time would not add security, because every peer can issue new certificates. But it
-# would exclude machines with a wrong clock.
+# would exclude hosts with a wrong clock.
 _BEGIN, _END = datetime.datetime(2000, 1, 1), datetime.datetime(2200, 1, 1)
 
 
@@ -50,16 +50,22 @@ class Credentials:
 
 
 def peer_name(slot: int) -> str:
-    """Return the DNS name in the certificate of a peer. slot: the id of the peer."""
+    """Return the DNS name in the certificate of a peer.
+
+    Args:
+        slot: The id of the peer.
+    """
     return f"peer-{slot}.grapevine"
 
 
 def issue(accepted: Iterable[str], slot: int | None = None) -> Credentials:
-    """Issue a certificate for a peer, and return it with its key and the trusted authorities. slot: the id of the peer. None: the
-    certificate is for a process that only observes, such as `grapevine status`.
+    """Issue a certificate for a peer, and return it with its key and the trusted authorities.
 
-    accepted: the secrets that this process accepts. The authority that is derived from the first secret signs the certificate. While a
-    cluster changes its secret, its peers accept both the old and the new one."""
+    Args:
+        slot: The id of the peer. None: the certificate is for a process that only observes, such as `grapevine status`.
+        accepted: The secrets that this process accepts. The authority that is derived from the first secret signs the certificate. While a
+            cluster changes its secret, its peers accept both the old and the new one.
+    """
     authorities = [Authority(secret) for secret in accepted]
     certificate, key = authorities[0].issue([] if slot is None else [slot])
     return Credentials(b"".join(authority.certificate() for authority in authorities), certificate, key)
@@ -75,7 +81,7 @@ def names_in(certificate: bytes) -> list[str]:
 
 
 class Authority:
-    """The certificate authority that is derived from the secret of a cluster. Its key is the same on every machine that has the secret."""
+    """The certificate authority that is derived from the secret of a cluster. Its key is the same on every host that has the secret."""
 
     def __init__(self, secret: str) -> None:
         derivation = HKDF(hashes.SHA256(), 48, salt=b"grapevine 1", info=b"certificate authority")

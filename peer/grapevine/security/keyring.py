@@ -1,11 +1,11 @@
 """Find the secret or the certificates that a process needs to connect to the peers of a cluster.
 
 They come from the first of these sources that the user has set: `--certificates`, `--secret-file`, the variable GRAPEVINE_SECRET. If the
-user has set none of them, and all peers run on this machine, Grapevine keeps a secret in a private file of the user. All peers that were
+user has set none of them, and all peers run on the local host, Grapevine keeps a secret in a private file of the user. All peers that were
 started with `grapevine peer` share one permanent file. Each run of `grapevine up` has its own file, and deletes it at its end. With these
 files, the commands `status` and `top` of the same user can connect to the peers.
 
-There is no option for the secret itself, because other users of the machine can read command lines.
+There is no option for the secret itself, because other users of the host can read command lines.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ class Keyring:
     certificates: Credentials | None = None
 
     def credentials(self, slot: int | None = None) -> Credentials:
-        """Return the certificate and the key of a process. slot: see `issue`."""
+        """Return the certificate and the key of a process.
+
+        Args:
+            slot: See `issue`.
+        """
         return self.certificates or issue(self.secrets, slot)
 
     def read_tokens(self) -> tuple[str, ...]:
@@ -60,8 +64,10 @@ class Keyring:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host is a loopback address such as 127.0.0.1, which only processes on this machine can reach. Names such as
-    "localhost" do not count."""
+    """Return whether a host is a loopback address such as 127.0.0.1, which only processes on the local host can reach.
+
+    Names such as "localhost" do not count.
+    """
     try:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:
@@ -69,7 +75,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_local(address: str) -> bool:
-    """Return whether only processes on this machine can reach an address HOST:PORT."""
+    """Return whether only processes on the local host can reach an address HOST:PORT."""
     host = address.rpartition(":")[0].strip("[]")
     return host == "localhost" or is_loopback(host)
 
@@ -100,8 +106,10 @@ def find_keyring(certificates: Path | None, secret_file: Path | None, environmen
 
 
 def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
-    """Return the keyring of a peer that was started with `grapevine peer`: `chosen`, that of the user, or else the private one. Raise
-    ConfigError if the user has set none, but one of the addresses of the peers is on another machine."""
+    """Return the keyring of a peer that was started with `grapevine peer`: `chosen`, that of the user, or else the private one.
+
+    Raise ConfigError if the user has set none, but one of the addresses of the peers is on another host.
+    """
     if chosen is not None:
         return chosen
     remote = next((address for address in addresses if not is_local(address)), None)
@@ -114,7 +122,7 @@ def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
 
 
 def private_keyring() -> Keyring:
-    """Return the secret that all peers of this user on this machine share if the user has set none. Raise ConfigError."""
+    """Return the secret that all peers of this user on the local host share if the user has set none. Raise ConfigError."""
     try:
         path = private_file()
         return Keyring(_parsed(path.read_text(), str(path)))
@@ -142,8 +150,11 @@ def shared_with_user(keyring: Keyring) -> Iterator[None]:
 
 
 def keyrings_for(address: str, chosen: Keyring | None) -> list[Keyring]:
-    """Return the keyrings that a running peer at this address may accept: `chosen`, or else those of all peers of this user on this
-    machine. Raise ConfigError if the user has set none, but the address is on another machine."""
+    """Return the keyrings that a running peer at this address may accept: `chosen`, or else those of all peers of this user on the local
+    host.
+
+    Raise ConfigError if the user has set none, but the address is on another host.
+    """
     if chosen is not None:
         return [chosen]
     if not is_local(address):

@@ -1,6 +1,6 @@
 """Create, check and store the secret of a cluster.
 
-Every machine that has the secret can become a member of the cluster. Certificates (grapevine/security/certificates.py) and read tokens are
+Every host that has the secret can become a member of the cluster. Certificates (grapevine/security/certificates.py) and read tokens are
 derived from the secret. This module imports only the standard library, because docker/join.py uses it before it imports anything else.
 """
 
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 #: The least number of characters of a secret. An attacker who has seen a certificate of the cluster can try any number of secrets on their
-#: own computer, until one fits. So a secret needs at least 128 random bits.
+#: own host, until one fits. So a secret needs at least 128 random bits.
 MIN_CHARACTERS: Final = 32
 #: The environment variable with the secret. While a cluster changes its secret, it contains both the old and the new one.
 VARIABLE: Final = "GRAPEVINE_SECRET"
@@ -79,8 +79,10 @@ def state_folder() -> Path:
 
 
 def private_file() -> Path:
-    """Return the path of the file with the secret that all peers of this user on this machine share if the user sets no other. Create the
-    file if it does not exist. Raise OSError."""
+    """Return the path of the file with the secret that all peers of this user on the local host share if the user sets no other.
+
+    Create the file if it does not exist. Raise OSError.
+    """
     path = state_folder() / "secret"
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     create_secret(path)

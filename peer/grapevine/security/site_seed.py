@@ -27,8 +27,10 @@ def lacks_seeds(checkpoint: str | None) -> bool:
 def seed_file(checkpoint: str | None, words: Sequence[str], cluster: str | None = None, first: int = 0) -> Path:
     """Return the file with this site's seed, and create it if necessary. Raises OSError.
 
-    words: the script and its arguments. cluster, first: with Slurm, the name of the cluster and the number of this machine's first
-    process."""
+    Args:
+        words: The script and its arguments.
+        cluster, first: With Slurm, the name of the cluster and the number of the local host's first process.
+    """
     if checkpoint is not None:
         path = Path(checkpoint, SEEDS, str(first))
     elif nonce := os.environ.get(NONCE):
