@@ -36,7 +36,12 @@ END: Final = "end.json"
 
 
 class CheckpointFile(NamedTuple):
-    """A checkpoint from which a peer can continue. round, samples_clock: see `Snapshot`."""
+    """A checkpoint from which a peer can continue.
+
+    Attributes:
+        round: The next round.
+        samples_clock: The number of samples in all updates of the cluster so far.
+    """
 
     round: int
     samples_clock: int
@@ -48,10 +53,14 @@ def find_checkpoints(
 ) -> list[CheckpointFile]:
     """Return the checkpoints of a peer in a folder. If `path` is a file, return only this checkpoint.
 
-    fingerprint: a hash that identifies the layout of the model.
-    run: the name of the run. Checkpoints of other runs are left out. None: return all.
-    logs: whether to log a warning for a damaged file. Damaged files are always left out.
-    Raises ConfigError if a file belongs to another model, or if a newer version of Grapevine has written it."""
+    Args:
+        fingerprint: A hash that identifies the layout of the model.
+        run: The name of the run. Checkpoints of other runs are left out. None: return all.
+        logs: Whether to log a warning for a damaged file. Damaged files are always left out.
+
+    Raises:
+        ConfigError: If a file belongs to another model, or if a newer version of Grapevine has written it.
+    """
     if path.is_file():
         try:
             return [_matching(path, read(path, values=False), fingerprint)]
@@ -129,10 +138,14 @@ class CheckpointFolder:
             unfinished.unlink(missing_ok=True)
 
     def write(self, packed: Tensor, samples_clock: int) -> Path:
-        """Write a checkpoint, and then delete the oldest ones. Return the new file. packed: the bytes of the checkpoint.
+        """Write a checkpoint, and then delete the oldest ones. Return the new file.
 
         If the disk is full, old checkpoints are deleted first. Raises OSError if the write fails nevertheless. The newest earlier
-        checkpoint then still exists."""
+        checkpoint then still exists.
+
+        Args:
+            packed: The bytes of the checkpoint.
+        """
         path = self.path / f"{samples_clock:015}{SUFFIX}"
         rotation = Rotation(lambda: _files_in(self.path), KEPT, makes_room=True)
         rotation.write(path, path.with_suffix(".partial"), packed.numpy().data)
@@ -143,7 +156,10 @@ class CheckpointFolder:
 
         If the folder contains checkpoints with a later sample clock, they belong to an earlier training. Then all checkpoints are moved to
         another folder, so that old and new ones are not mixed. Return this other folder, or None if nothing was moved.
-        continues: whether the training continues from a checkpoint of this folder. Then only the later checkpoints are moved."""
+
+        Args:
+            continues: Whether the training continues from a checkpoint of this folder. Then only the later checkpoints are moved.
+        """
         (self.path / END).unlink(missing_ok=True)
         files = _files_in(self.path)
         later = [file for file in files if file.stem > f"{samples_clock:015}"]
@@ -164,7 +180,9 @@ class CheckpointFolder:
 def record_end(folder: Path, peer: int, limits: Mapping[str, Any]) -> None:
     """Record that a peer has reached a limit of the run, so that it does not train again after a restart. Raises OSError.
 
-    limits: the name of the run and all its limits, such as --max-rounds."""
+    Args:
+        limits: The name of the run and all its limits, such as --max-rounds.
+    """
     path = folder / f"peer-{peer}" / END
     write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(limits).encode()))
 
@@ -172,8 +190,10 @@ def record_end(folder: Path, peer: int, limits: Mapping[str, Any]) -> None:
 def has_ended(folder: Path, peer: int, limits: Mapping[str, Any], parameter_server: int | None = None) -> bool:
     """Return whether the run has already reached one of these limits, according to the files that `record_end` wrote.
 
-    limits: the name of the run and all its limits. If the folder has files of the parameter server, only they decide; otherwise those of
-    other peers, and then those of this peer."""
+    Args:
+        limits: The name of the run and all its limits. If the folder has files of the parameter server, only they decide; otherwise those
+            of other peers, and then those of this peer.
+    """
     others = {
         int(match[1])
         for path in folder.glob("peer-*")

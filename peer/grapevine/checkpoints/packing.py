@@ -18,7 +18,7 @@ from torch import Tensor
 
 #: In a safetensors file, the data begins at a multiple of this number of bytes.
 ALIGNMENT: Final = 8
-#: Stands in the header until the checksum is known, and has the same length.
+#: A placeholder of the same length as the checksum, used in the header until the checksum is known.
 _NO_CHECKSUM: Final = "????????"
 DTYPES: Final = {
     torch.float64: "F64",
@@ -42,7 +42,11 @@ DTYPES: Final = {
 
 def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum: bool = False) -> Tensor:
     """Return the bytes [n] of a safetensors file that contains copies of these tensors. The types of the tensors must be in DTYPES.
-    metadata: texts that the file also contains. checksum: whether to add the CRC-32 of the file to them, for `is_intact`."""
+
+    Args:
+        metadata: Texts that the file also contains.
+        checksum: Whether to add the CRC-32 of the file to them, for `is_intact`.
+    """
     entries: dict[str, Any] = {"__metadata__": {**({"crc32": _NO_CHECKSUM} if checksum else {}), **metadata}}
     end, places = 0, list[tuple[int, Tensor]]()
     # Tensors with large elements come first. So each tensor begins at a multiple of its element size.

@@ -19,7 +19,11 @@ def next_run(run: str) -> str:
 
 
 def folder_of(checkpoints: Path, phase: int) -> Path:
-    """Return where a phase has its checkpoints. checkpoints: the folder of `--checkpoint`."""
+    """Return where a phase has its checkpoints.
+
+    Args:
+        checkpoints: The folder of `--checkpoint`.
+    """
     return checkpoints if phase == 1 else checkpoints / f"phase-{phase}"
 
 

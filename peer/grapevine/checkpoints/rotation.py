@@ -11,14 +11,22 @@ from grapevine.system.output import write_whole
 
 
 class Rotation(NamedTuple):
-    """oldest_first: lists the checkpoints. makes_room: whether all but the newest one may be deleted early if the disk is full."""
+    """The retention policy of a checkpoint folder.
+
+    Attributes:
+        oldest_first: Lists the checkpoints.
+        makes_room: Whether all but the newest one may be deleted early if the disk is full.
+    """
 
     oldest_first: Callable[[], Sequence[Path]]
     num_kept: int
     makes_room: bool = False
 
     def write(self, path: Path, temporary: Path, *data: memoryview) -> None:
-        """The arguments are those of `write_whole`. Raises OSError; the newest earlier checkpoint then still exists."""
+        """Write a checkpoint with `write_whole`, and delete the oldest ones.
+
+        Raises OSError; the newest earlier checkpoint then still exists.
+        """
         while True:
             try:
                 write_whole(path, temporary, *data)

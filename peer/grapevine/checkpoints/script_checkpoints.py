@@ -1,11 +1,13 @@
-"""The checkpoints of a script: FOLDER/script-CALLS.ckpt. Each has the state after an optimizer step, and lists the files with the log
-up to that step (log_files.py).
+"""The checkpoints of a script: FOLDER/script-CALLS.ckpt.
+
+Each has the state after an optimizer step, and lists the files with the log up to that step (log_files.py).
 
 A file consists of MAGIC, the length of the header in four bytes, the header as JSON, the encoded messages (`join`), the state, and the
-CRC-32 of all these bytes. All formats must keep this frame. A file gets its name when it is complete on the disk, so several
-machines can use one folder.
+CRC-32 of all these bytes. All formats must keep this frame. A file gets its name when it is complete on the disk, so several peers can use
+one folder.
 
-Importing this module must not load torch, as the messages do, because `grapevine run` checks the folder before the scripts start."""
+Importing this module must not load torch, as the messages do, because `grapevine run` checks the folder before the scripts start.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +40,21 @@ FINAL: Final = "script-final.ckpt"
 LOG_SUFFIX: Final = ".ckptlog"
 #: The folder keeps this number of checkpoints, so that a damaged file does not lose the training.
 KEPT: Final = 2
-#: An incomplete file of another process is deleted if it has not changed for so many seconds.
+#: An incomplete file of another process is deleted if it has not changed for this many seconds.
 ABANDONED_SECONDS: Final = 600.0
 DAMAGED: Final = "is truncated or damaged"
 
 
 class BadCheckpoint(ValueError):
-    """The message is the end of a sentence that begins with the name of the file."""
+    """A checkpoint can't be used. The message is meant to follow the file name."""
 
 
 class LogPart(NamedTuple):
-    """The first `size` bytes of a log file, and their CRC-32. tier: as in `Record`."""
+    """The first `size` bytes of a log file, and their CRC-32.
+
+    Attributes:
+        tier: The retention tier of the file's records.
+    """
 
     name: str
     tier: int
@@ -57,8 +63,17 @@ class LogPart(NamedTuple):
 
 
 class Header(NamedTuple):
-    """position: of the state. frontier: the log is complete up to here. seed: of the run. words: the script and its arguments.
-    sources: the digest of each of its files. log_bytes: the size of the messages. parts: the log, the oldest part first."""
+    """The metadata of a script checkpoint.
+
+    Attributes:
+        position: The log position of the saved state.
+        frontier: The log is complete up to here.
+        seed: The run's seed.
+        words: The script and its arguments.
+        sources: The digest of each of its files.
+        log_bytes: The size of the messages.
+        parts: The log, the oldest part first.
+    """
 
     position: Position
     frontier: Position
@@ -134,7 +149,7 @@ def _read_header(path: Path, file: IO[bytes]) -> Header:
 
 
 def _verify_log(path: Path, header: Header) -> None:
-    """Raises BadCheckpoint and OSError."""
+    """Verify the log files of a checkpoint. Raise BadCheckpoint or OSError."""
     # Large values come first, because a host that still trains deletes them after a while.
     for part in sorted(header.parts, key=lambda each: -each.tier):
         left, checksum = part.size, 0
@@ -159,7 +174,7 @@ def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | N
             _verify_log(path, found.header)
         except BadCheckpoint as error:
             damaged[path] = f"{path} {error}"
-        except FileNotFoundError:  # another machine has replaced it
+        except FileNotFoundError:  # another peer has replaced it
             return read_newest(folder, notify) if path not in files_in(folder) else None
         except OSError as error:
             raise ConfigError(f"--checkpoint: can't read {error.filename or path}: {error.strerror}") from None
@@ -196,7 +211,7 @@ def is_outdated(path: Path) -> bool:
 
 
 def seed_for(folder: Path) -> int:
-    """Return the seed of a new run. It depends only on the folder, so it is right also if another machine has the checkpoints."""
+    """Return the seed of a new run. It depends only on the folder, so it is right also if another peer has the checkpoints."""
     return zlib.crc32(os.fsencode(folder))
 
 
@@ -252,7 +267,13 @@ def _delete_unused(folder: Path, header: Header, released: set[str]) -> set[str]
 
 
 def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None, state: memoryview) -> Path:
-    """Write a checkpoint, and delete old ones. messages: None for the final weights. Raises OSError; the older files stay then."""
+    """Write a checkpoint, and delete old ones.
+
+    Raises OSError; the older files stay then.
+
+    Args:
+        messages: None for the final weights.
+    """
     from grapevine.protocols.shared_calls.messages import encode, join
 
     log = join(map(encode, messages or ()))

@@ -12,10 +12,16 @@ from torch import Tensor
 class ScriptOptimizer:
     """What snapshots contain of a script besides its model. The daemon passes it on without reading it.
 
-    names: as in `channel.Model`. state: the packed state of the optimizers after `steps` steps, or None. began_at: when the run
-    has begun. reached: `steps` and `num_stepped` of the last `Moved` in a closed round.
-    format: 3 counts the steps of the largest site. 1 counts all steps of each script, and such a run stays in this format.
-    Format 2 counted those of the smallest site. It becomes format 3, which keeps the number of these steps in `former_steps`."""
+    Args:
+        names: JSON with the offset, shape and dtype of each weight.
+
+    Attributes:
+        state: The packed state of the optimizers after `steps` steps, or None.
+        began_at: When the run has begun.
+        reached: `steps` and `num_stepped` of the last `Moved` in a closed round.
+        format: 3 counts the steps of the largest site. 1 counts all steps of each script, and such a run stays in this format. Format 2
+            counted those of the smallest site. It becomes format 3, which keeps the number of these steps in `former_steps`.
+    """
 
     def __init__(self, names: str) -> None:
         self.names = names
@@ -44,7 +50,11 @@ class ScriptOptimizer:
                 raise ValueError("the state of the script is invalid")
 
     def migrate(self, position: int) -> None:
-        """Turn format 2 into format 3. position: the steps that the saved run has made."""
+        """Turn format 2 into format 3.
+
+        Args:
+            position: The steps that the saved run has made.
+        """
         if self.format == 2:
             self.format, self.former_steps = 3, position
 

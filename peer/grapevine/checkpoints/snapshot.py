@@ -34,7 +34,7 @@ Tree: TypeAlias = Any
 
 
 class BadSnapshot(ValueError):
-    """A snapshot can't be written or read. The message is the end of a sentence that begins with the name of the file."""
+    """A snapshot can't be written or read. The message is meant to follow the file name."""
 
 
 class NewerSnapshot(BadSnapshot):
@@ -45,17 +45,18 @@ class NewerSnapshot(BadSnapshot):
 class Snapshot:
     """The complete state that a peer needs to continue at the beginning of a round.
 
-    settings: the name of the run, the task, the algorithm, the optimizer, the number of peers and the seed.
-    fingerprint: a hash of the layout of the model. It shows whether a snapshot belongs to the same model.
-    samples_clock: the number of samples in all updates of the cluster so far, as in `PeerState`.
-    seconds: how long the run has trained so far.
-    position: how far the peer has read its data: the number of its samples that are in updates or were dropped.
-    model [d]: the parameters, then the float buffers.
-    integers: the integer buffers of the model by name.
-    optimizer: the `state_dict` of the optimizer that makes the steps.
-    algorithm: the attributes of the algorithm that `Algorithm.saved_attributes` names.
-    edges: the state that the peer has for each of its neighbours (`Algorithm.edges`). The peer can use it after a restart, but other peers
-    can't.
+    Attributes:
+        settings: The name of the run, the task, the algorithm, the optimizer, the number of peers and the seed.
+        fingerprint: A hash of the layout of the model. It shows whether a snapshot belongs to the same model.
+        samples_clock: The number of samples in all updates of the cluster so far.
+        seconds: How long the run has trained so far.
+        position: How far the peer has read its data: the number of its samples that are in updates or were dropped.
+        model: [d] The parameters, then the float buffers.
+        integers: The integer buffers of the model by name.
+        optimizer: The `state_dict` of the optimizer that runs the steps.
+        algorithm: The attributes of the algorithm that `Algorithm.saved_attributes` names.
+        edges: The state that the peer has for each of its neighbours (`Algorithm.edges`). The peer can use it after a restart, but other
+            peers can't.
     """
 
     settings: Mapping[str, Any]
@@ -119,7 +120,11 @@ def unpack(data: bytes | bytearray) -> Snapshot:
 
 
 def read(path: Path, *, values: bool = True) -> Snapshot:
-    """Read a snapshot from a file. Raises BadSnapshot. values: False saves memory; the tensors are then empty, on the device `meta`."""
+    """Read a snapshot from a file. Raises BadSnapshot.
+
+    Args:
+        values: False saves memory; the tensors are then empty, on the device `meta`.
+    """
     try:
         with safe_open(path, "pt") as file:
             names = file.keys()
@@ -134,7 +139,11 @@ def read(path: Path, *, values: bool = True) -> Snapshot:
 
 
 def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
-    """Create a snapshot from the two parts of a file. Raises BadSnapshot. tensors: None for empty ones."""
+    """Create a snapshot from the two parts of a file. Raises BadSnapshot.
+
+    Args:
+        tensors: None for empty ones.
+    """
     if not isinstance(metadata, dict) or "snapshot" not in metadata:
         raise BadSnapshot("is not a Grapevine checkpoint")
     try:
