@@ -59,12 +59,13 @@ NONFINITE_LIMIT: Final = 10
 class Samples(NamedTuple):
     """How many samples a peer has computed since its start, and what happened to them.
 
-    started: all samples whose computation has begun.
-    applied: `close` has returned their gradients, and the algorithm applies them to the model.
-    redone: their gradients came too late, so they were computed again.
-    nonfinite: their gradients or losses were NaN or infinite.
-    dropped: `close` has returned their gradients, but the algorithm made its step without them.
-    abandoned: their gradients were lost, because the run or an exchange ended.
+    Attributes:
+        started: All samples whose computation has begun.
+        applied: `close` has returned their gradients, and the algorithm applies them to the model.
+        redone: Their gradients came too late, so they were computed again.
+        nonfinite: Their gradients or losses were NaN or infinite.
+        dropped: `close` has returned their gradients, but the algorithm made its step without them.
+        abandoned: Their gradients were lost, because the run or an exchange ended.
     """
 
     started: int = 0
@@ -77,7 +78,12 @@ class Samples(NamedTuple):
 
 @dataclass(slots=True)
 class _Running:
-    """The chunk that is being computed. read_round: the round of its parameters. is_outdated: whether its gradient will be dropped."""
+    """The chunk that is being computed.
+
+    Attributes:
+        read_round: The round of its parameters.
+        is_outdated: Whether its gradient will be dropped.
+    """
 
     num_samples: int
     read_round: int
@@ -88,10 +94,12 @@ class _Running:
 class _Pending:
     """The finished chunks that the next call of `close` returns.
 
-    batch_chunks, batch_samples: the number of those chunks, and of their samples, that no local step contains yet. The sum of their
-    gradients is in the buffer `_front` of the accumulator.
-    read_rounds: for each chunk, the round to which its parameters belong.
-    num_failed: the number of chunks with NaN or infinite gradients that are not replaced by others."""
+    Attributes:
+        batch_chunks, batch_samples: The number of those chunks, and of their samples, that no local step contains yet. The sum of their
+            gradients is in the buffer `_front` of the accumulator.
+        read_rounds: For each chunk, the round to which its parameters belong.
+        num_failed: The number of chunks with NaN or infinite gradients that are not replaced by others.
+    """
 
     batch_chunks: int = 0
     batch_samples: int = 0
@@ -105,10 +113,11 @@ class _Pending:
 class LocalSteps:
     """Makes the optimizer steps of one peer between two exchanges. The state of the optimizer (momenta) stays on this peer.
 
-    params: y [d], the peer's own copy of the model. `optimizer` changes it.
-    steps: the number of steps in a full round.
-    batch_chunks, batch_size: m and B, the number of chunks and of samples in a batch.
-    weighting: `samples` or `peers`, the option --weighting.
+    Attributes:
+        params: The peer's own copy y [d] of the model. `optimizer` changes it.
+        steps: The number of steps in a full round.
+        batch_chunks, batch_size: The number of chunks (m) and of samples (B) in a batch.
+        weighting: `samples` or `peers`, the option --weighting.
     """
 
     params: Tensor
@@ -129,7 +138,10 @@ class LocalSteps:
     def step(self, grad_sum: Tensor, num_samples: int, round_samples: int) -> None:
         """Make one optimizer step. With the weighting `samples`, its gradient is `grad_sum` / B; with `peers`, it is the mean.
 
-        grad_sum [d]: the sum over num_samples. It may be changed. round_samples: the samples of this round so far, including these."""
+        Args:
+            grad_sum: [d] The sum over num_samples. It may be changed.
+            round_samples: The samples of this round so far, including these.
+        """
         divisor = self.batch_size if self.weighting == "samples" else num_samples
         # Within a round, the peer can only estimate the samples of the cluster, from its own ones.
         self.optimizer.step(grad_sum, self._clock + self.num_peers * round_samples, 1.0 / divisor)
@@ -144,11 +156,13 @@ class Accumulator:
 
     It has two buffers [d] and swaps them when a round closes. So the sum that `close` returns stays unchanged while the next round begins.
 
-    quota_chunks: the number of chunks in a full round, in all its local steps together.
-    local: makes the local steps. None: the algorithm makes the optimizer steps.
-    never_stale: for the mode `redo`: always drop a chunk that is finished after its round has closed. A very slow peer then never
-    contributes.
-    replaces_failed: whether other samples replace those with NaN or infinite gradients. This is impossible if several peers share a batch.
+    Args:
+        quota_chunks: The number of chunks in a full round, in all its local steps together.
+        local: Makes the local steps. None: the algorithm makes the optimizer steps.
+        never_stale: For the mode `redo`: always drop a chunk that is finished after its round has closed. A very slow peer then never
+            contributes.
+        replaces_failed: Whether other samples replace those with NaN or infinite gradients. This is impossible if several peers share a
+            batch.
     """
 
     def __init__(
@@ -243,10 +257,14 @@ class Accumulator:
         return self._local.batch_chunks - self._pending.batch_chunks if self._local else self.quota_chunks
 
     def batch(self, chunks: int) -> int:
-        """Return the number of the batch to which a chunk belongs. chunks: how many chunks of the open round come before this one.
+        """Return the number of the batch to which a chunk belongs.
 
         Batches are counted from the start of the run, as if no round had closed early. The emulation of slow devices uses the number to
-        draw one random delay for each batch."""
+        draw one random delay for each batch.
+
+        Args:
+            chunks: How many chunks of the open round come before this one.
+        """
         if self._local is None:
             return self._round
         return self._round * self._local.steps + min(chunks // self._local.batch_chunks, self._local.steps - 1)
@@ -254,7 +272,10 @@ class Accumulator:
     def open(self, round: int, params: Tensor | None = None, samples_clock: int = 0) -> None:
         """Open a round. A closed round may open again with other parameters, but only if no later one has been open.
 
-        params: x_i(k) [d]. samples_clock: the number of samples on which the cluster has trained. Only local steps need these two."""
+        Args:
+            params: x_i(k) [d].
+            samples_clock: The number of samples on which the cluster has trained. Only local steps need these two.
+        """
         if self.is_open or round < self._round:
             raise RuntimeError(f"round {round} cannot open: round {self._round} is open or closed already.")
         self._round, self.is_open = round, True
@@ -280,15 +301,22 @@ class Accumulator:
         return self._add(chunk, [running.read_round])
 
     def count(self, num_chunks: int, fused: Chunk) -> Verdict:
-        """Add at most `chunks_to_step` chunks of the open round that were never in flight. fused: their sum. Only the simulator calls this,
-        because it knows in advance how many chunks will be finished."""
+        """Add at most `chunks_to_step` chunks of the open round that were never in flight.
+
+        Args:
+            fused: Their sum. Only the simulator calls this, because it knows in advance how many chunks will be finished.
+        """
         if not self.is_open or self._running is not None:
             raise RuntimeError("several chunks can be counted only in an open round, and only if no chunk runs.")
         self._samples["started"] += fused.num_samples
         return self._add(fused, [self._round] * num_chunks)
 
     def _add(self, chunk: Chunk, read_rounds: list[int]) -> Verdict:
-        """Add the gradient of one or several chunks. read_rounds: for each of them, the round to which its parameters belong."""
+        """Add the gradient of one or several chunks.
+
+        Args:
+            read_rounds: For each of them, the round to which its parameters belong.
+        """
         if not chunk.finite:
             self._samples["nonfinite"] += chunk.num_samples
             self.nonfinite_in_a_row += len(read_rounds)
@@ -347,7 +375,7 @@ class Accumulator:
         return Accumulated(grad_sum, done.num_samples, num_chunks, done.loss_sum, staleness, reason, displacement)
 
     def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
-        """Count so many of the samples that `close` has returned as `abandoned` or `dropped`, because they are in no update."""
+        """Count this many of the samples that `close` has returned as `abandoned` or `dropped`, because they are in no update."""
         self._samples["applied"] -= num_samples
         self._samples[fate] += num_samples
 

@@ -23,8 +23,11 @@ from grapevine.training.task import Task, seeded
 class Chunk(NamedTuple):
     """The computed gradient of a chunk with b samples.
 
-    gradient [d]: the SUM of the samples' gradients, on the CPU. For the float buffers of the model, it contains minus b times their change.
-    The next call of `compute` may overwrite it. finite: whether all gradients and losses are finite."""
+    Attributes:
+        gradient: [d] The SUM of the samples' gradients, on the CPU. For the float buffers of the model, it contains minus b times their
+            change. The next call of `compute` may overwrite it.
+        finite: Whether all gradients and losses are finite.
+    """
 
     gradient: Tensor
     num_samples: int
@@ -45,7 +48,9 @@ class LocalGradientWorker:
 
     Memory: 2 d floats for the model and its gradient, and d_buffers for u. On an accelerator, the CPU also needs d floats.
 
-    order: the order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in advance.
+    Args:
+        order: The order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in
+            advance.
     """
 
     def __init__(self, task: Task, model: FlatModel, dataset: Dataset[Any], order: SampleStream | None = None) -> None:
@@ -74,7 +79,14 @@ class LocalGradientWorker:
         """Do nothing. `GradientProcess` has a method with the same name that ends its process."""
 
     def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
-        """Compute the gradient of the samples with these indices [b]. seed, position: see `SampleStream`. Raises the errors of the task."""
+        """Compute the gradient of the samples with these indices [b].
+
+        Raises the errors of the task.
+
+        Args:
+            seed: The seed for the task's random numbers.
+            position: How many samples the peer has used before.
+        """
         chunk = self.compute_on_device(indices, seed, position)
         return chunk._replace(gradient=chunk.gradient.cpu())
 

@@ -1,6 +1,6 @@
-"""Divide the training set among the peers, and order the samples of each peer.
+"""Partition the training set among the peers, and order the samples of each peer.
 
-Both depend only on the seed, so every machine gets the same result without a message. If two machines divided the training set differently,
+Both depend only on the seed, so every host gets the same result without a message. If two hosts partitioned the training set differently,
 some samples would be used twice and others never. Random orders are made by sorting raw bits of the generator PCG64, because these bits are
 the same in all versions of numpy. This module uses no global generator.
 """
@@ -18,7 +18,7 @@ from grapevine_topology.randomness import stable_seed
 
 #: If a peer has few samples, the orders of its next passes through them are computed together, for about this number of samples.
 SHUFFLED_AHEAD = 64
-#: The rules by which the training set can be divided (--partition), apart from `own`.
+#: The rules by which the training set can be partitioned (--partition), apart from `own`.
 SCHEMES: Final = ("iid", "sorted", "shards", "dirichlet")
 
 Indices: TypeAlias = NDArray[np.int64]
@@ -35,7 +35,7 @@ DataShare: TypeAlias = Indices | EveryNth
 
 
 class PartitionError(ValueError):
-    """The training set cannot be divided as configured. The message is one sentence."""
+    """The training set cannot be partitioned as configured. The message is one sentence."""
 
 
 def generator(seed: int, purpose: str, *index: int) -> np.random.Generator:
@@ -90,12 +90,14 @@ def partition(labels: NDArray[np.int64], num_peers: int, scheme: str, alpha: flo
 def partition_dataset(
     task: Task, dataset: Dataset[Any], num_peers: int, scheme: str = "iid", alpha: float = 0.5, seed: int = 0
 ) -> list[DataShare]:
-    """Return for each peer which samples of the training set it uses. scheme: `own`, or one of those that `partition` describes. iid needs
-    no labels.
+    """Return for each peer which samples of the training set it uses.
 
-    own: every machine has a different data set, and its peer uses all samples of it. This function sees only the data set of this machine,
-    so only the entry of this machine's peer is correct.
-    If the data set is a stream, only own and iid are possible. With iid, each of the N peers uses every N-th sample of the stream.
+    With `own`, every host has a different data set, and its peer uses all samples of it. This function sees only the data set of the local
+    host, so only the entry of the local host's peer is correct. If the data set is a stream, only own and iid are possible. With iid, each
+    of the N peers uses every N-th sample of the stream.
+
+    Args:
+        scheme: `own`, or one of those that `partition` describes. iid needs no labels.
     """
     if isinstance(dataset, IterableDataset):
         if scheme not in ("own", "iid"):
@@ -130,7 +132,10 @@ def _draw_classes(
 ) -> NDArray[np.int64]:
     """Draw `size` samples at random and return how many of them belong to each class.
 
-    wanted: the probability of each class. left: how many samples of each class are left. No more than these are drawn."""
+    Args:
+        wanted: The probability of each class.
+        left: How many samples of each class are left. No more than these are drawn.
+    """
     taken = np.zeros_like(left)
     while (missing := size - int(taken.sum())) > 0:
         weights = np.where(left > taken, wanted, 0.0)
@@ -144,11 +149,13 @@ def _draw_classes(
 class SampleStream:
     """Returns the samples that one peer uses, one chunk after the other, without an end.
 
-    stride: the size of a batch that several peers share. They all use the same order, and each `next` skips to this peer's part of the next
-    batch. None: the peer uses all samples in this order.
-
     Each pass through a data set has all samples once, in a new random order. A chunk may contain the end of one pass and the beginning of
-    the next. The samples of an IterableDataset keep their order."""
+    the next. The samples of an IterableDataset keep their order.
+
+    Args:
+        stride: The size of a batch that several peers share. They all use the same order, and each `next` skips to this peer's shard of the
+            next batch. None: the peer uses all samples in this order.
+    """
 
     def __init__(self, share: DataShare, seed: int, peer: int, chunk_samples: int, stride: int | None = None) -> None:
         self._every = share if isinstance(share, EveryNth) else None
@@ -184,7 +191,11 @@ class SampleStream:
         self._returned.clear()
 
     def take_part(self, position: int, num_samples: int) -> None:
-        """Let `next` return so many samples. position: that of the first one in the common order, if the peers share their batches."""
+        """Let `next` return this many samples.
+
+        Args:
+            position: The position of the first one in the common order, if the peers share their batches.
+        """
         self.chunk_samples = num_samples
         if self.stride is not None:
             self.seek(position)

@@ -35,7 +35,7 @@ def is_accelerator(device: torch.device) -> bool:
 
 @cache
 def is_supported(kind: str) -> bool:
-    """Return whether work on this type of device can be shared. Its backend must compute eagerly, and have the functions used here."""
+    """Return whether work on this type of device can be sharded. Its backend must compute eagerly, and have the functions used here."""
     if kind in ("cpu", "meta"):
         return True
     needed = "manual_seed", "get_rng_state", "set_rng_state", "synchronize"

@@ -1,6 +1,6 @@
 """Computes the loss and the accuracy of a model.
 
-A large data set is evaluated on a random part of its samples. This part is the same in all evaluations of a run and on every machine. So
+A large data set is evaluated on a random subset of its samples. This subset is the same in all evaluations of a run and on every host. So
 all losses are comparable.
 """
 
@@ -35,7 +35,12 @@ class Cancelled(Exception):
 
 @dataclass(frozen=True, slots=True)
 class EvaluationResult:
-    """The result of an evaluation on the test set. accuracy: from 0 to 1, None if the task defines none. metrics: see `Task.evaluate`."""
+    """The result of an evaluation on the test set.
+
+    Attributes:
+        accuracy: From 0 to 1, None if the task defines none.
+        metrics: See `Task.evaluate`.
+    """
 
     loss: float
     accuracy: float | None
@@ -51,9 +56,11 @@ class Evaluator:
 
     The evaluator copies the vector into a model of its own, in evaluation mode. Only one thread may use it at a time.
 
-    max_samples: how many samples of the training set, and of the test set, are used at most. They are chosen at random. 0 means all.
-    device: where the model and the loss are computed. `Task.accuracy` and `Task.evaluate` always get tensors of the CPU.
-    cancelled, in all methods: a function that is called after each batch. If it returns True, the method raises Cancelled.
+    In all methods, `cancelled` is a function that is called after each batch. If it returns True, the method raises Cancelled.
+
+    Args:
+        max_samples: How many samples of the training set, and of the test set, are used at most. They are chosen at random. 0 means all.
+        device: Where the model and the loss are computed. `Task.accuracy` and `Task.evaluate` always get tensors of the CPU.
     """
 
     def __init__(self, task: Task, seed: int, max_samples: int = 0, device: torch.device = CPU) -> None:

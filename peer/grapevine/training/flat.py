@@ -28,7 +28,9 @@ from grapevine.training.task import TaskError
 class Layout:
     """The names, shapes and dtypes of all tensors in the vector, in their order: first the parameters, then the float buffers.
 
-    num_params, num_buffers: how many floats the parameters and the buffers have. dim: their sum d."""
+    Attributes:
+        num_params, num_buffers: How many floats the parameters and the buffers have. `dim` is their sum d.
+    """
 
     names: tuple[str, ...]
     shapes: tuple[tuple[int, ...], ...]
@@ -64,8 +66,12 @@ class Layout:
 class FlatModel:
     """A model whose parameters and float buffers are views of one vector [d]. At first, the vector has the values of the given module.
 
-    memory: returns so many zeros on the CPU, for the vector and for its gradient. By default, both are on the device of the module.
-    Raises TaskError if a tensor is not float32, not initialised or not finite, or if the module has no trainable parameter."""
+    Args:
+        memory: Returns this many zeros on the CPU, for the vector and for its gradient. By default, both are on the device of the module.
+
+    Raises:
+        TaskError: If a tensor is not float32, not initialised or not finite, or if the module has no trainable parameter.
+    """
 
     def __init__(self, module: nn.Module, memory: Callable[[int], Tensor] | None = None) -> None:
         self.module = module

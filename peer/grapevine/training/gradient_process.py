@@ -54,8 +54,9 @@ class GradientWorkerDied(Exception):
 def lower_priority() -> None:
     """Lower the priority of this thread, and of all threads that it starts later. The priority cannot be raised again.
 
-    The daemon calls this after it has forked the process that computes gradients. That process keeps its priority. So if the machine is
-    busy, exchanges become slow before the training does."""
+    The daemon calls this after it has forked the process that computes gradients. That process keeps its priority. So if the host is busy,
+    exchanges become slow before the training does.
+    """
     with suppress(OSError, AttributeError):  # a sandbox may forbid it, and Windows does not have it
         os.nice(DAEMON_NICENESS)
 
@@ -63,14 +64,18 @@ def lower_priority() -> None:
 class GradientProcess:
     """Computes gradients like a `LocalGradientWorker`, but in a process of its own. The results have the same bits.
 
-    gradient_worker: computes the gradients in the new process.
-    model: the model of this worker, made by `shared_model`.
-    first: the indices of some samples. The new process computes their gradient at once as a test, and because the first call of each torch
-    function is slow.
-    num_threads: how many processor cores the new process uses. device: where it computes.
+    The constructor forks, so call it before any thread starts. Only one thread may call the methods, except `close`.
 
-    The constructor forks, so call it before any thread starts. Only one thread may call the methods, except `close`. Raises OSError if no
-    process is available.
+    Args:
+        gradient_worker: Computes the gradients in the new process.
+        model: The model of this worker, made by `shared_model`.
+        first: The indices of some samples. The new process computes their gradient at once as a test, and because the first call of each
+            torch function is slow.
+        num_threads: How many processor cores the new process uses.
+        device: Where it computes.
+
+    Raises:
+        OSError: If no process is available.
     """
 
     def __init__(
@@ -109,7 +114,12 @@ class GradientProcess:
     def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
         """Compute the gradient of the samples with these indices [b] in the data set. The gradient [d] is valid until the next request.
 
-        seed, position: as in `LocalGradientWorker.compute`. Raises GradientWorkerFailed and GradientWorkerDied."""
+        Raises GradientWorkerFailed and GradientWorkerDied.
+
+        Args:
+            seed: The seed for the task's random numbers.
+            position: How many samples the peer has used before.
+        """
         self.request(indices, seed, position)
         return self.result()
 
@@ -121,7 +131,7 @@ class GradientProcess:
             send(self._connection, Compute(indices.tolist(), seed, position, is_loaded))
 
     def is_ready(self, seconds: float = 0.0) -> bool:
-        """Wait for the requested gradient, at most so many seconds. Return whether `result` returns at once."""
+        """Wait for the requested gradient, at most this many seconds. Return whether `result` returns at once."""
         if self._is_testing and self._connection.poll(seconds):
             self._receive()
             self._is_testing = False
@@ -140,9 +150,10 @@ class GradientProcess:
     def test(self, stalled: float, at_most: float) -> None:
         """Wait until the new process has computed the first gradient, but at most `at_most` seconds.
 
-        If a thread has held a lock at the time of the fork, the new process may wait for this lock for ever. Therefore this raises
+        If a thread has held a lock at the time of the fork, the new process may wait for this lock forever. Therefore this raises
         TimeoutError if the process uses no processor time for `stalled` seconds. Also raises GradientWorkerFailed and GradientWorkerDied.
-        After an error, only `close` may be called."""
+        After an error, only `close` may be called.
+        """
         begun = since = time.monotonic()
         used = _processor_ticks(self.pid)
         while not self._connection.poll(0.05):

@@ -28,7 +28,11 @@ class MasterOptimizer:
     def __init__(
         self, task: Task, layout: Layout, x: Tensor, name: str = "sgd", lr: float = 0.1, planned: int | None = None
     ) -> None:
-        """planned: see `Task.learning_rate_factor`."""
+        """Create the optimizer for a task's model.
+
+        Args:
+            planned: See `Task.learning_rate_factor`.
+        """
         self._task = task
         self.num_params = layout.num_params
         self._x = x
@@ -92,7 +96,8 @@ class MasterOptimizer:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a state that `state_dict` has returned, for instance in an earlier process. The configured learning rate stays the same.
 
-        Raises ValueError if the state comes from another kind of optimizer. The present state is then unchanged."""
+        Raises ValueError if the state comes from another kind of optimizer. The current state is then unchanged.
+        """
         if self.is_plain_sgd:
             return
         before = copy.deepcopy(self._optimizer.state_dict())

@@ -58,8 +58,10 @@ Reader: TypeAlias = Callable[[Indices, int], Batch]
 def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: SampleStream | None = None) -> Reader:
     """Return a function that reads batches of a data set.
 
-    options: those of torch's DataLoader (`Task.loader`). order: the order in which the peer uses its samples. Without it, no worker
-    processes of a DataLoader read samples in advance."""
+    Args:
+        options: The options for torch's DataLoader (`Task.loader`).
+        order: The order in which the peer uses its samples. Without it, no worker processes of a DataLoader read samples in advance.
+    """
     if order is not None and options.get("num_workers", 0):
         return WorkerReader(dataset, options, order).read
     if isinstance(dataset, TensorDataset) and "collate_fn" not in options:
@@ -115,7 +117,11 @@ class WorkerReader:
 
 
 def first_samples(dataset: Dataset[Any], most: int) -> Dataset[Any]:
-    """Return the data set, or the first samples of a stream. most: how many samples of a stream to use; 0: EVALUATED_SAMPLES."""
+    """Return the data set, or the first samples of a stream.
+
+    Args:
+        most: How many samples of a stream to use; 0: EVALUATED_SAMPLES.
+    """
     if not isinstance(dataset, IterableDataset):
         return dataset
     return cast(

@@ -1,4 +1,4 @@
-"""Delay the computation of chosen peers, to compare algorithms on one machine under realistic conditions.
+"""Delay the computation of chosen peers, to compare algorithms on one host under realistic conditions.
 
 A spec is a value of --straggler: `peers=effect`. `peers` is `all`, or numbers and ranges such as `0`, `1,2`, `0-3`. `effect` changes how
 long a chunk takes on these peers:
@@ -47,7 +47,11 @@ class TraceEnded(StragglerError):
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """Measured times from a file: how many seconds each chunk takes. num_lines: the number of lines in the file, for error messages."""
+    """Measured times from a file: how many seconds each chunk takes.
+
+    Attributes:
+        num_lines: The number of lines in the file, for error messages.
+    """
 
     file: str
     seconds: tuple[float, ...]
@@ -71,7 +75,11 @@ class Draw:
     second: float = 0.0
 
     def factor(self, uniform: float) -> float:
-        """Return the factor that belongs to a random number. uniform: this number, from a uniform distribution over [0, 1)."""
+        """Return the factor that belongs to a random number.
+
+        Args:
+            uniform: This number, from a uniform distribution over [0, 1).
+        """
         match self.kind:
             case "exp":
                 return 1.0 - self.first * math.log1p(-uniform)
@@ -89,7 +97,11 @@ class Draw:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A time in which a peer computes nothing, in seconds since the start of the run. period: 0 if the pause does not repeat."""
+    """A time in which a peer computes nothing, in seconds since the start of the run.
+
+    Attributes:
+        period: 0 if the pause does not repeat.
+    """
 
     begin: float
     length: float
@@ -109,8 +121,12 @@ class Pause:
 class Slowness:
     """The delays of one peer.
 
-    constant: the factor by which every chunk takes longer. draws: random factors, by which it is multiplied. trace: measured times, which
-    replace the usual time of a chunk. pauses: when the peer computes nothing."""
+    Attributes:
+        constant: The factor by which every chunk takes longer.
+        draws: Random factors, by which it is multiplied.
+        trace: Measured times, which replace the usual time of a chunk.
+        pauses: When the peer computes nothing.
+    """
 
     seed: int = 0
     peer: int = 0
@@ -133,12 +149,18 @@ class Slowness:
         return factor
 
     def chunk_seconds(self, nominal: float, batch: int, chunk: int, size: float = 1.0) -> float:
-        """Return how many seconds a chunk takes, without pauses. nominal: how many seconds it takes on a device of normal speed. size: the
-        size of the chunk, compared with those of the trace. Raises TraceEnded."""
+        """Return how many seconds a chunk takes, without pauses.
+
+        Raises TraceEnded.
+
+        Args:
+            nominal: How many seconds it takes on a device of normal speed.
+            size: The size of the chunk, compared with those of the trace.
+        """
         return (nominal if self.trace is None else size * self.trace.of(chunk)) * self.factor(batch, chunk)
 
     def finish(self, begin: float, seconds: float) -> float:
-        """Return when a computation of so many seconds ends. During a pause of the peer, it makes no progress."""
+        """Return when a computation of this many seconds ends. During a pause of the peer, it makes no progress."""
         if not self.pauses:
             return begin + seconds
         now = self._after_pause(begin)
@@ -157,7 +179,13 @@ class Slowness:
 
 
 def parse(specs: Sequence[str], num_peers: int, seed: int = 0) -> list[Slowness]:
-    """Return the delays of the peers 0 .. num_peers-1. specs: the values of --straggler. Raises StragglerError."""
+    """Return the delays of the peers 0 .. num_peers-1.
+
+    Raises StragglerError.
+
+    Args:
+        specs: The values of --straggler.
+    """
     peers = [Slowness(seed, peer) for peer in range(num_peers)]
     for spec in specs:
         target, _, effect = spec.partition("=")
@@ -183,7 +211,11 @@ def _targets(spec: str, target: str, num_peers: int) -> list[int]:
 
 
 def _slowed(peer: Slowness, spec: str, effect: str, place: float) -> Slowness:
-    """Add the effect of a spec to the delays of a peer. place: where the peer is among those of the spec, from 0 (first) to 1 (last)."""
+    """Add the effect of a spec to the delays of a peer.
+
+    Args:
+        place: Where the peer is among those of the spec, from 0 (first) to 1 (last).
+    """
     if effect.startswith("trace:"):
         return replace(peer, trace=_trace(spec, effect.removeprefix("trace:")))
     effect = effect.replace(" ", "")

@@ -41,8 +41,14 @@ from grapevine.training.stragglers import Slowness
 class ChunkEvent:
     """The report of the trainer on one chunk.
 
-    round: the round of its parameters. verdict: None if the code of the task has raised `error`. The trainer has then stopped.
-    staleness, quota_done, nonfinite_in_a_row: as in `Accumulator`. started, finished: times of the trainer's clock (perf_counter)."""
+    Attributes:
+        round: The round of its parameters.
+        verdict: None if the code of the task has raised `error`. The trainer has then stopped.
+        staleness: The number of rounds since its parameters were read.
+        quota_done: Whether the open round has all its chunks.
+        nonfinite_in_a_row: The number of consecutive chunks with NaN or infinite gradients.
+        started, finished: Times of the trainer's clock (perf_counter).
+    """
 
     round: int
     verdict: Verdict | None
@@ -67,7 +73,7 @@ class Clock:
         return time.perf_counter()
 
     def wait(self, condition: threading.Condition, seconds: float | None) -> None:
-        """Wait for the condition, which the caller must hold, at most so many seconds."""
+        """Wait for the condition, which the caller must hold, at most this many seconds."""
         condition.wait(seconds)
 
 
@@ -82,7 +88,11 @@ class GradientWorker(Protocol):
 
 
 class _Seconds(NamedTuple):
-    """How many seconds the trainer has computed and how many it was idle, until the time `since`. state: what it does since then."""
+    """How many seconds the trainer has computed and how many it was idle, until the time `since`.
+
+    Attributes:
+        state: What it does since then.
+    """
 
     computing: float = 0.0
     idle: float = 0.0
@@ -100,8 +110,12 @@ class _Seconds(NamedTuple):
 class _Work(NamedTuple):
     """A chunk whose computation has started.
 
-    number, batch: the numbers of the chunk and of its batch since the start of the run. indices, seed, position: from the `SampleStream`.
-    begin: when it should start according to the emulated delays. started: when it has really started."""
+    Attributes:
+        number, batch: The numbers of the chunk and of its batch since the start of the run.
+        indices, seed, position: From the `SampleStream`.
+        begin: When it should start according to the emulated delays.
+        started: When it has really started.
+    """
 
     number: int
     round: int
@@ -114,7 +128,11 @@ class _Work(NamedTuple):
 
 
 class Trainer:
-    """Computes the gradients of one peer while a round is open. chunk_seconds: the emulated time of a chunk; 0: its real time."""
+    """Computes the gradients of one peer while a round is open.
+
+    Args:
+        chunk_seconds: The emulated time of a chunk; 0: its real time.
+    """
 
     def __init__(
         self,
@@ -173,9 +191,12 @@ class Trainer:
         return not self._thread.is_alive()
 
     def take_part(self, position: int, num_samples: int) -> None:
-        """Compute only a part of a batch in the next round, at once. The other peers compute the rest. Call this before `open`.
+        """Compute only a shard of a batch in the next round, as one chunk. The other peers compute the rest. Call this before `open`.
 
-        position: the position of its first sample in the common order of all peers. num_samples: its size, at least 1."""
+        Args:
+            position: The position of its first sample in the common order of all peers.
+            num_samples: Its size, at least 1.
+        """
         with self._condition:
             self._part, self._nominal_end = (position, num_samples), None  # its time begins now
 
@@ -186,10 +207,14 @@ class Trainer:
         lock: AbstractContextManager[object],
         samples_clock: int = 0,
     ) -> None:
-        """Open a round, and compute its gradients at these params [d]. They must not change until the round is closed. If a gradient of the
-        round before is still being computed, its computation continues.
+        """Open a round, and compute its gradients at these params [d].
 
-        lock: the thread holds it while it copies the parameters, before the next computation. With local steps, they are copied at once.
+        They must not change until the round is closed. If a gradient of the round before is still being computed, its computation
+        continues.
+
+        Args:
+            lock: The thread holds it while it copies the parameters, before the next computation. With local steps, they are copied at
+                once.
         """
         with self._condition:
             self._accumulator.open(round, params, samples_clock)
@@ -339,7 +364,13 @@ class Trainer:
             return self._event(work, verdict, staleness, chunk.loss_sum)
 
     def _seconds_of(self, work: _Work, computed: float) -> float:
-        """Return how long a chunk takes on the emulated device. computed: when it was really finished. Raises TraceEnded."""
+        """Return how long a chunk takes on the emulated device.
+
+        Raises TraceEnded.
+
+        Args:
+            computed: When it was really finished.
+        """
         size = len(work.indices) / self._chunk_samples
         nominal = size * self._chunk_seconds or computed - work.started
         return self._slowness.chunk_seconds(nominal, work.batch, work.number, size)
@@ -382,7 +413,7 @@ class Trainer:
         self._condition.notify_all()
 
     def _switch(self, state: str | None) -> float:
-        """Count the time from now on as "computing" or "idle". None: count it as neither. Return the present time."""
+        """Count the time from now on as "computing" or "idle". None: count it as neither. Return the current time."""
         now = self._clock.now()
         self._seconds = _Seconds(*self._seconds.until(now), state, now)
         return now
