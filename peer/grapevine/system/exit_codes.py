@@ -20,11 +20,16 @@ class ExitCode(enum.IntEnum):
 
 
 class ConfigError(ValueError):
-    """The configuration is invalid. The message is one sentence, which names the option and the correction."""
+    """The configuration is invalid. The message is one sentence, which names the option and the fix."""
 
 
 class Fatal(Exception):
-    """An error that ends the process. sentence: the message for the user. code: the exit code of the process."""
+    """An error that ends the process.
+
+    Args:
+        sentence: The message for the user.
+        code: The exit code of the process.
+    """
 
     def __init__(self, code: ExitCode, sentence: str) -> None:
         super().__init__(sentence)

@@ -17,7 +17,7 @@ from grapevine.system.moved_modules import MOVED
 
 
 def _with_present_packages(moved: Mapping[str, str]) -> dict[str, str]:
-    """Add the paths that Python tries for `from PACKAGE import MODULE`. It uses the present name of a package that has moved."""
+    """Add the paths that Python tries for `from PACKAGE import MODULE`. It uses the current name of a package that has moved."""
     paths = dict(moved)
     for former, present in moved.items():
         package, _, name = former.rpartition(".")

@@ -1,4 +1,4 @@
-"""Write log messages to standard error: lines for people, or with `--log-format json` one JSON object per line.
+"""Write log messages to standard error: human-readable lines, or with `--log-format json` one JSON object per line.
 
     {"time": "2026-11-21T18:25:19.123456+00:00", "level": "warning", "logger": "grapevine.conversation", "peer": 3,
      "event": "link-lost", "message": "peer 3 lost its link to peer 2: ...", "neighbor": 2, "reason": "..."}
@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
-#: The length of the longest line, with its line end. Linux writes so many bytes to a pipe in one piece (PIPE_BUF).
+#: The length of the longest line, with its line end. Linux writes this many bytes to a pipe in one piece (PIPE_BUF).
 LINE_BYTES: Final = 4096
 KEYS: Final = ("time", "level", "logger", "peer", "event", "message")
 #: If a line is too long, its texts are cut to the first of these numbers of characters with which the line fits.
@@ -32,10 +32,13 @@ log = logging.getLogger("grapevine.run")
 
 
 def configure_logs(format: str, level: str, peer: int | None = None) -> None:
-    """Write the log messages of this process to standard error. format: "text" or "json". After a call with "json", later calls do not
-    change the format any more. level: the lowest level of the messages that are written.
+    """Write the log messages of this process to standard error.
 
-    peer: the id of the peer that this process runs, which each line in JSON contains; None for the launcher."""
+    Args:
+        format: "text" or "json". After a call with "json", later calls do not change the format any more.
+        level: The lowest level of the messages that are written.
+        peer: The id of the peer that this process runs, which each line in JSON contains; None for the launcher.
+    """
     root = logging.getLogger()
     if format != "json":
         logging.basicConfig(level=level.upper(), format=_TEXT, stream=sys.stderr)
@@ -61,12 +64,20 @@ def _json_handler() -> logging.Handler | None:
 
 def event(name: str, **fields: object) -> dict[str, object]:
     """Return the argument `extra` for a call such as `log.warning(...)`. It adds the name of an event and facts about it to the JSON line.
-    name: as in "link-lost". fields: the facts."""
+
+    Args:
+        name: The event's name, such as "link-lost".
+        fields: The facts.
+    """
     return {"event": {"event": name, **fields}}
 
 
 class JsonLines(logging.Formatter):
-    """Formats each log record as one JSON object. peer: the id of the peer that logs."""
+    """Formats each log record as one JSON object.
+
+    Args:
+        peer: The id of the peer that logs.
+    """
 
     def __init__(self, peer: int | None = None) -> None:
         super().__init__()

@@ -26,7 +26,7 @@ MAX_LINKS: Final = 40
 
 
 class FileInUse(ConfigError):
-    """The file can't be opened, because another process on this machine will write to it."""
+    """The file can't be opened, because another process on the local host will write to it."""
 
 
 class NoSpace(ConfigError):
@@ -38,9 +38,12 @@ class OutputFile:
 
     If the path is a link, the file to which it leads is written, and the link stays. A pipe or a device is opened now, and written later.
 
-    option: the name of the option that sets the path, as in "--report", which error messages contain. num_bytes: how much space to reserve
-    on the disk. The constructor raises ConfigError if the file can't be written, FileInUse if another process has opened it, and NoSpace if
-    the disk is full.
+    The constructor raises ConfigError if the file can't be written, FileInUse if another process has opened it, and NoSpace if the disk is
+    full.
+
+    Args:
+        option: The name of the option that sets the path, as in "--report", which error messages contain.
+        num_bytes: How much space to reserve on the disk.
     """
 
     def __init__(self, option: str, path: Path, num_bytes: int = 0) -> None:
@@ -157,11 +160,17 @@ def _descriptor(path: Path) -> int | None:
 
 
 def write_whole(path: Path, temporary: Path, *data: memoryview) -> None:
-    """Write a file in such a way that it never has incomplete content. Even after a power failure, it has either the old or the new
-    content. Raise OSError if this fails.
+    """Write a file in such a way that it never has incomplete content.
 
-    temporary: the path of a temporary file in the same folder. The data is written to it first, and then it gets the name `path`. If the
-    temporary file already exists, the space that was reserved for it is used."""
+    Even after a power failure, it has either the old or the new content.
+
+    Args:
+        temporary: The path of a temporary file in the same folder. The data is written to it first, and then it gets the name `path`. If
+            the temporary file already exists, the space that was reserved for it is used.
+
+    Raises:
+        OSError: If this fails.
+    """
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
         for left in data:
             while left:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-#: These functions get the sentence of each `print_warning`.
+#: These functions get the message of each `print_warning`.
 on_warning: list[Callable[[str], object]] = []
 
 #: When this process has begun to run Grapevine, and the environment variable with that time of the command which has started a script.
@@ -64,13 +64,13 @@ def exit_at_once(code: int) -> None:
 
 
 def print_warning(sentence: str) -> None:
-    """Print a line that the terminal also shows if it comes from a further process of `--local`."""
+    """Print a warning that the terminal also shows if it comes from an additional process of `--local`."""
     for function in on_warning:
         function(sentence)
     print_notice(f"warning: {sentence}")
 
 
 def print_notice(sentence: str) -> None:
-    """Print a line for the user to standard error, because standard output belongs to the results or to the user's script."""
+    """Print a message for the user to standard error, because standard output belongs to the results or to the user's script."""
     with suppress(OSError):  # it may be closed, but the training goes on
         print(f"grapevine: {sentence}", file=sys.stderr, flush=True)  # noqa: T201

@@ -16,15 +16,18 @@ from typing import Final
 FOR_SCRIPT: Final[tuple[signal.Signals, ...]] = tuple(
     getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU") if hasattr(signal, name)
 )
-#: A signal that the script got more than so many seconds before the command is another one.
+#: A signal that the script got more than this many seconds before the command is another one.
 SAME_SECONDS: Final = 5.0
 _NONE, _PASSED = 0.0, -1.0
 
 
 class Receipts:
-    """When a script has got each signal directly. The record is shared memory, because the file functions of a script are patched.
+    """When a script received each signal directly. The record is shared memory, because the file functions of a script are patched.
 
-    folder: the temporary one of the command. number: that of the script."""
+    Args:
+        folder: The command's temporary folder.
+        number: The script's process number.
+    """
 
     def __init__(self, folder: Path, number: int) -> None:
         with (folder / f"signals-{number}").open("a+b") as file:
@@ -37,7 +40,7 @@ class Receipts:
         self._times[sign] = _NONE if self._times[sign] == _PASSED else time.time()
 
     def claim(self, sign: int) -> bool:
-        """Return whether the command must pass on a signal that it has got."""
+        """Return whether the command must pass on a signal that it received."""
         is_missing = self._times[sign] < time.time() - SAME_SECONDS
         self._times[sign] = _PASSED if is_missing else _NONE
         return is_missing

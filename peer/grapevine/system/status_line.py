@@ -24,7 +24,7 @@ def has_terminal() -> bool:
 
 
 class StatusLine:
-    """It needs `has_terminal`."""
+    """A status line below the script's output. Use it only if `has_terminal` returns True."""
 
     def __init__(self) -> None:
         self._text, self._pid = "", os.getpid()

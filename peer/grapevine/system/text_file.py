@@ -25,7 +25,7 @@ _WINDOWS_PATH: Final = re.compile(r"""^[^#'\n]*"([A-Za-z]:|\.\.?|~)\\(?!\\)""", 
 
 
 class NotText(ValueError):
-    """The file is no text file, or has another encoding. The message is a part of a sentence that begins with the path of the file."""
+    """The file is no text file, or has another encoding. The message is meant to follow the path of the file."""
 
 
 def read_text(path: Path, errors: str = "strict") -> str:
@@ -71,7 +71,7 @@ def parse_toml(text: str) -> dict[str, Any]:
 # decimal comma. Empty rows, and lines that begin with #, do not count.
 
 
-#: A line that begins so is no comment. Its first cell has an error of the spreadsheet, such as #N/A, #DIV/0! or the German #NV.
+#: A line with this prefix is not a comment. Its first cell has a spreadsheet error, such as #N/A, #DIV/0! or the German #NV.
 _CELL_ERROR: Final = re.compile(r"#(NV|[^\sa-z,;|#]*[/!?][^\sa-z,;|#]*)([\s,;|]|$)")
 _DECIMAL_COMMA: Final = re.compile(r"[+-]?\d*,\d+(e[+-]?\d+)?", re.ASCII | re.IGNORECASE)
 #: A number such as 1,234, which can be 1.234 or 1234.
@@ -79,7 +79,12 @@ _AMBIGUOUS: Final = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}", re.ASCII)
 
 
 class TableRow(NamedTuple):
-    """A row of a table. line: the number of its line in the file. cells: their text, without quotes and without spaces at the ends."""
+    """A row of a table.
+
+    Attributes:
+        line: The number of its line in the file.
+        cells: Their text, without quotes and without spaces at the ends.
+    """
 
     line: int
     cells: list[str]

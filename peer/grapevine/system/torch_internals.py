@@ -319,8 +319,13 @@ ORIGINAL_MODULE: Final = "_orig_mod"
 
 
 class Compiler(NamedTuple):
-    """start_callbacks: returns the functions that run before each compilation. on_start: adds one. untraced_classes: returns the set of
-    the tensor classes that the compiler leaves alone."""
+    """The private interfaces of torch's compiler that Grapevine uses.
+
+    Attributes:
+        start_callbacks: Returns the functions that run before each compilation.
+        on_start: Adds one.
+        untraced_classes: Returns the set of the tensor classes that the compiler leaves alone.
+    """
 
     start_callbacks: Callable[[], list[Any]]
     on_start: Callable[[Any], object]
