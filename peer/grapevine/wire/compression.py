@@ -88,7 +88,11 @@ class WireFormat(ABC):
         return all(self._is_valid(self._code(payload, start, stop), stop - start) for start, stop in pieces(d))
 
     def decode_piece(self, payload: Tensor, start: int, out: Tensor) -> Tensor:
-        """Decode the elements start:start + p of a valid payload into `out` [p], and return it. start: a multiple of PIECE."""
+        """Decode the elements start:start + p of a valid payload into `out` [p], and return it.
+
+        Args:
+            start: A multiple of PIECE.
+        """
         self._decode(self._code(payload, start, start + out.numel()), out)
         return out
 
@@ -277,7 +281,7 @@ _FORMATS: Final[dict[str, type[WireFormat]]] = {
 
 
 def wire_format(name: WireDtype) -> WireFormat:
-    """Return the object that encodes and decodes vectors in this format. Raises ValueError if this machine is not little-endian."""
+    """Return the object that encodes and decodes vectors in this format. Raises ValueError if the local host is not little-endian."""
     if sys.byteorder != "little":
         raise ValueError("this host is big-endian, but Grapevine only supports little-endian hosts")
     return _FORMATS[name.kind](name)

@@ -34,7 +34,7 @@ def valid(value: Any, is_valid: object) -> Any:
 MAX_NUMBER: Final = (1 << 53) - 1
 
 # An annotation can have a function, which checks a decoded value and returns that of the field.
-#: The number of a step, a term, a batch or a machine; -1: none.
+#: The number of a step, a term, a batch or a peer; -1: none.
 Number: TypeAlias = Annotated[int, lambda value: valid(value, type(value) is int and -1 <= value <= MAX_NUMBER)]
 Amount: TypeAlias = Annotated[float, lambda value: float(valid(value, 0 <= value < math.inf))]
 #: A number of any length, in a field `present`. JSON limits the length of numbers, so there it is a hexadecimal text.
@@ -46,7 +46,11 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class Encoding(Generic[M]):
-    """The kind of a message and its fields, as JSON. A tensor becomes None. kinds: the union of the classes of all messages."""
+    """The kind of a message and its fields, as JSON. A tensor becomes None.
+
+    Args:
+        kinds: The union of the classes of all messages.
+    """
 
     def __init__(self, kinds: Any) -> None:
         self._kinds: tuple[type, ...] = get_args(kinds) or (kinds,)
@@ -56,7 +60,7 @@ class Encoding(Generic[M]):
         return _ENCODER.encode([self._kinds.index(type(message)), fields]).encode()
 
     def decode(self, data: bytes) -> M:
-        """Raises ValueError if the bytes are no valid message."""
+        """Decode a message. Raise ValueError if the bytes are invalid."""
         try:
             number, fields = json.loads(data)
             message: M = _reader(self._kinds[number])(fields)

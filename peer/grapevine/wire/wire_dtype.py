@@ -12,7 +12,12 @@ KINDS = ("fp32", "bf16", "fp16", "int8", "top-k")
 
 @dataclass(frozen=True, slots=True)
 class WireDtype:
-    """kind: one of KINDS. fraction: the part of a vector's elements that top-k sends, in (0, 1]."""
+    """A parsed value of `--wire-dtype`.
+
+    Attributes:
+        kind: One of KINDS.
+        fraction: The part of a vector's elements that top-k sends, in (0, 1].
+    """
 
     kind: str
     fraction: float = 1.0
