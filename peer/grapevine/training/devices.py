@@ -21,8 +21,8 @@ def device_of_peer(name: str, peer: int) -> torch.device:
     count = getattr(getattr(torch, kind, None), "device_count", int)()
     if not count:
         raise ConfigError(
-            f"--device: torch {torch.__version__} finds no {kind.upper()} device here; use cpu, or a machine with a GPU and torch's build "
-            "for it"
+            f"--device: torch {torch.__version__} finds no {kind.upper()} device here; use cpu, or a host with a GPU and a matching "
+            "torch build"
         )
     if index and int(index) >= count:
         raise ConfigError(f"--device: there is no {name}; the last device here is {kind}:{count - 1}")
@@ -35,7 +35,7 @@ def is_accelerator(device: torch.device) -> bool:
 
 @cache
 def is_supported(kind: str) -> bool:
-    """Return whether work on this type of device can be shared. Its backend must compute eagerly, and have the functions used here."""
+    """Return whether work on this type of device can be sharded. Its backend must compute eagerly, and have the functions used here."""
     if kind in ("cpu", "meta"):
         return True
     needed = "manual_seed", "get_rng_state", "set_rng_state", "synchronize"

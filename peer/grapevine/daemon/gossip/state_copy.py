@@ -1,4 +1,4 @@
-"""Copies the state of another peer for a script that has missed sums of its `GradientRing`, or has other weights."""
+"""Copies the state of another peer for a script that has missed reduced gradients of its `GradientRing`, or has other weights."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ log = logging.getLogger("grapevine.peer")
 
 
 class StateCopy:
-    """timeout: for all attempts together, in seconds. They can fail for as long as the script of the other peer validates."""
+    """Retries copying another peer's state between rounds.
+
+    Args:
+        timeout: For all attempts together, in seconds. They can fail for as long as the script of the other peer validates.
+    """
 
     def __init__(self, ring: GradientRing, snapshots: Snapshots, timeout: float) -> None:
         self._ring, self._snapshots, self._timeout = ring, snapshots, timeout
@@ -38,6 +42,6 @@ class StateCopy:
             self._since, self._num_failed = min(self._since, now), self._num_failed + 1
             if now >= self._since + self._timeout:
                 problem = f"peer {peer} did not get the state of peer {source} in {self._num_failed} attempts ({error})"
-                raise Fatal(ExitCode.LOST, f"{problem}; check their link, and start this machine again") from None
+                raise Fatal(ExitCode.LOST, f"{problem}; check their link, and restart this peer") from None
         else:
             self._since, self._num_failed = math.inf, 0

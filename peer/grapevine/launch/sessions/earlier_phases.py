@@ -1,4 +1,4 @@
-"""Brings a late or restarted script through the phases that its run has ended. It skips their steps, with their final models."""
+"""Fast-forwards a late or restarted script through the completed phases of its run, using their final models."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STEPS_BYTES: Final = 4
 
 
 class ModelFile:
-    """Keeps the file of a phase's vector after its deletion. It is mapped only while another machine copies it."""
+    """Keeps the file of a phase's vector after its deletion. It is mapped only while another host copies it."""
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_APPEND)
@@ -50,8 +50,8 @@ async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> int:
             if len(data) == size and is_finite(model := torch.frombuffer(data, dtype=vector.dtype, count=len(vector))):
                 vector.copy_(model)
                 return int.from_bytes(data[-STEPS_BYTES:])
-    problem = f"the run has ended phase {request.phase}, and no peer has sent a model of it that fits this script"
-    raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all machines")
+    problem = f"the run already finished phase {request.phase}, and no peer sent a matching model from that phase"
+    raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all hosts")
 
 
 async def skip_phase(script: ScriptConnection, steps: int) -> Left:

@@ -28,11 +28,11 @@ OPTIONS: Final = (
 )
 #: How long an agent has to start, and to end.
 START_SECONDS, END_SECONDS = 90.0, 20.0
-#: A request fails if the agent sends no answer, progress or part of a file for so many seconds, as when its disk hangs.
+#: A request fails if the agent sends no answer, progress or part of a file for this many seconds, as when its disk hangs.
 ANSWER_SECONDS: Final = 600.0
-#: Errors of ssh that another attempt does not cure.
+#: Errors of ssh that another attempt does not fix.
 REFUSED: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
-#: Lines of ssh that follow the cause of a failure, above all with a jump host or a ProxyCommand, and lines that are no error.
+#: Lines of ssh that follow the cause of a failure, especially with a jump host or a ProxyCommand, and lines that are no error.
 NO_CAUSE: Final = re.compile(
     r".*UNKNOWN port 65535|(kex|ssh)_exchange_identification|stdio forwarding failed|Disconnected from|Killed by signal|"
     r"Warning: Permanently added|debug\d:|Transferred:|Bytes per second|Authenticated to|\s*$"
@@ -44,7 +44,7 @@ class Lost(Exception):
 
 
 class Unusable(Exception):
-    """The user must change something before the host can take part. The message is the reason and the cure."""
+    """The user must change something before the host can participate. The message is the reason and the fix."""
 
 
 def cause_in(errors: str) -> str:
@@ -52,16 +52,22 @@ def cause_in(errors: str) -> str:
     lines = errors.strip().splitlines()
     causes = [line for line in lines if not NO_CAUSE.match(line)]
     if "UNKNOWN port 65535" not in errors:
-        return (causes or lines or ["the connection has ended"])[-1].rstrip(".")
+        return (causes or lines or ["the connection ended"])[-1].rstrip(".")
     if not causes:
-        return "its jump host or ProxyCommand has closed the connection"
+        return "its jump host or ProxyCommand closed the connection"
     cause, count = re.subn(r"channel \d+: open failed: ", "", causes[-1].rstrip("."))
     return f"its jump host can't connect to it: {cause}" if count else f"{cause} (with a jump host or ProxyCommand)"
 
 
 class Connection:
-    """on_event: called with each Output, Ended, Ping and Progress. on_part: with each Part. closed: done when the connection has ended,
-    with the reason. heard_at: when the last bytes arrived."""
+    """Sends requests to a host over ssh, and dispatches its replies and events.
+
+    Attributes:
+        on_event: Called with each Output, Ended, Ping and Progress.
+        on_part: Called with each Part.
+        closed: Done when the connection has ended, with the reason.
+        heard_at: When the last bytes arrived.
+    """
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
@@ -104,7 +110,7 @@ class Connection:
             else:
                 if isinstance(answer, kind):
                     return answer
-                self._end(Unusable(f"it has not answered with a {kind.__name__}"))
+                self._end(Unusable(f"it did not answer with a {kind.__name__}"))
         raise self.closed.result()
 
     async def open(self, name: str, search: Search) -> None:
@@ -114,7 +120,7 @@ class Connection:
         while line := (await self._output.readline()).decode(errors="replace"):
             if line.startswith(messages.GREETING):
                 if (version := line.split()[-1]) != __version__:
-                    raise Unusable(f"it has Grapevine {version}, but this machine has {__version__}; add --install")
+                    raise Unusable(f"it has Grapevine {version}, but the local host has {__version__}; add --install")
                 self._tasks += [asyncio.create_task(self._read()), asyncio.create_task(self._ping())]
                 return
             if line.startswith(MISSING):
@@ -122,7 +128,7 @@ class Connection:
         reason = await self._reason()
         if REFUSED.search(reason):
             raise Unusable(
-                f"{reason}; `ssh {name}` must work without a question, so run it once, and use ssh-copy-id or ssh-add"
+                f"{reason}; `ssh {name}` must work without a prompt, so run it once, and use ssh-copy-id or ssh-add"
             )
         raise Lost(reason) if self._process.returncode == 255 else Unusable(f"Grapevine can't start there: {reason}")
 

@@ -24,11 +24,19 @@ BUILT: Final = re.compile(r".*\.so|_*version_*\.py|.*_pb2(_grpc)?\.py")
 
 
 class Copy:
-    """The files for the hosts. They are read now, so that a host which starts again gets the same script. Only those of `--copy` stay on
-    the disk. Raises ConfigError.
+    """The files for the hosts.
 
-    folders: the current folder and that of the script. scripts: files to include in any case. named: the paths of `--copy`. left_out:
-    folders to skip. stamps: the size and the time of each file."""
+    They are read now, so that a host which starts again gets the same script. Only those of `--copy` stay on the disk. Raises ConfigError.
+
+    Args:
+        folders: The current folder and that of the script.
+        scripts: Files to include in any case.
+        named: The paths of `--copy`.
+        left_out: The folders to skip.
+
+    Attributes:
+        stamps: The size and the time of each file.
+    """
 
     def __init__(
         self, folders: Sequence[Path], scripts: Sequence[Path], named: Sequence[Path], left_out: Collection[Path]
@@ -49,13 +57,13 @@ class Copy:
             statuses = {path: path.stat() for path in (*found, *self._named)}
         except OSError as error:
             raise ConfigError(
-                f"can't copy {error.filename} to the hosts: {error.strerror}; name it in .gitignore to leave it out"
+                f"can't copy {error.filename} to the hosts: {error.strerror}; add it to .gitignore to leave it out"
             ) from None
         self._named = [path for path in self._named if path not in found]
         self.stamps = {path: [status.st_size, status.st_mtime_ns] for path, status in statuses.items()}
 
     def parts(self) -> Iterator[tuple[Part, bytes]]:
-        """Raise OSError."""
+        """Yield the Parts of all files. Raise OSError."""
         yield from self._read
         for path in self._named:
             yield from parts(str(path), path)
@@ -73,8 +81,8 @@ def _check_size(folder: Path, sizes: Counter[str]) -> None:
     if sizes.total() > MAX_MEGABYTES * 1e6:
         largest = os.path.relpath(folder / sizes.most_common(1)[0][0])
         raise ConfigError(
-            f"{folder} has more than {MAX_MEGABYTES} MB to copy to the hosts, above all in {largest}; add --copy {largest} if the script "
-            "needs it, or else name it in .gitignore"
+            f"{folder} has more than {MAX_MEGABYTES} MB to copy to the hosts, mostly in {largest}; add --copy {largest} if the script "
+            "needs it, or else add it to .gitignore"
         )
 
 
@@ -102,7 +110,9 @@ def _walk(
 def _ignored(folder: Path, rules: Sequence[Path] = ()) -> set[Path]:
     """Return what git ignores in a folder. Without a repository, or in a folder that is ignored itself, its own .gitignore counts.
 
-    rules: further files with patterns, if they exist."""
+    Args:
+        rules: Additional files with patterns, if they exist.
+    """
 
     def git(*words: str) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(["git", *words], cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, check=False)
@@ -118,5 +128,5 @@ def _ignored(folder: Path, rules: Sequence[Path] = ()) -> set[Path]:
         ).stdout
         return {folder / os.fsdecode(name) for name in listed.split(b"\0") if name}
     if (folder / ".gitignore").exists():  # it may name secrets
-        raise ConfigError(f"{folder} has a .gitignore, but this machine has no program git to read it; install git")
+        raise ConfigError(f"{folder} has a .gitignore, but git, which is needed to read it, was not found; install git")
     return set()

@@ -24,7 +24,12 @@ SSH_PORT, LOWEST_PORT = 22, 200
 
 
 class Host(NamedTuple):
-    """name: a destination of ssh. slots: the number of its processes; None: one for each GPU."""
+    """One entry of `--hosts` or `--hostfile`.
+
+    Attributes:
+        name: A destination of ssh.
+        slots: The number of its processes; None: one for each GPU.
+    """
 
     name: str
     slots: int | None = None
@@ -61,7 +66,7 @@ def _parse(lines: Iterable[str], source: str) -> list[Host]:
 
 
 def _host(entry: str) -> Host:
-    """Raise ValueError."""
+    """Parse one host entry. Raise ValueError if it is invalid."""
     word, slots, *_ = SLOTS.split(entry)
     found = HOST.fullmatch(word)
     if found is None or (re.search(r"[:\[]", found["name"]) and not _is_address(found["name"].strip("[]"))):
@@ -73,8 +78,8 @@ def _host(entry: str) -> Host:
     name, number = (found["user"] or "") + found["name"].strip("[]"), int(found["number"] or 0)
     if number and (slots or number == SSH_PORT or number >= LOWEST_PORT):
         raise ValueError(
-            f"in {entry!r}, {number} looks like a port, but a number after a colon counts processes; write ssh://{word} for the port of "
-            f"ssh, --port for that of Grapevine, or '{name} slots=N' for N processes"
+            f"in {entry!r}, {number} looks like a port, but a number after a colon counts processes; write ssh://{word} for the ssh "
+            f"port, --port for Grapevine's port, or '{name} slots=N' for N processes"
         )
     return Host(name, int(slots or number) or None)
 

@@ -21,18 +21,19 @@ from grapevine.system.event_loop import Interrupted, Signals, first_of, handling
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.passed_signals import FOR_SCRIPT
 
-#: New files are fetched after a pause of so many seconds, or of so many times the duration of the last fetch.
+#: New files are fetched after a pause of this many seconds, or of this many times the duration of the last fetch.
 FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
 #: How long the scripts have to end after a signal, or after the first one has ended.
 END_SECONDS: Final = 30.0
-#: A script with as many steps as the one that has ended may be in a long evaluation. It has so many seconds, as has one in a shared folder.
+#: A script with as many steps as the one that has ended may be in a long evaluation. It has this many seconds, as has one in a shared
+#: folder.
 LEVEL_SECONDS: Final = 3600.0
 
 
 async def launch_on_hosts(job: Job) -> int:
     """Return the exit code. Raise ConfigError."""
     if shutil.which("ssh") is None:
-        raise ConfigError("--hosts: this machine has no program ssh; install the client of OpenSSH")
+        raise ConfigError("--hosts: ssh was not found; install the OpenSSH client")
     with closing(Terminal([host.name for host in job.hosts], job.log_dir)) as terminal:
         launcher, at_once = Launcher(job, terminal), asyncio.Event()
         with Signals(launcher.stop, at_once.set), handling(FOR_SCRIPT, launcher.pass_on), suppress(Interrupted):
@@ -42,7 +43,11 @@ async def launch_on_hosts(job: Job) -> int:
 
 
 class Launcher:
-    """code: the exit code, after `run`."""
+    """Runs a job on the hosts, and fetches its results.
+
+    Attributes:
+        code: The exit code, after `run`.
+    """
 
     def __init__(self, job: Job, terminal: Terminal) -> None:
         self.hosts, self.code = Supervisor(job, terminal), 0
@@ -154,13 +159,13 @@ class Launcher:
                     with suppress(Lost, Unusable, OSError):
                         await self._bring(other, lacking=best.unsaved)
                         self._terminal.notify(
-                            f"files that {best.name} has not written were taken from {other.name}, if it has them"
+                            f"files that {best.name} did not write were copied from {other.name}, where available"
                         )
             return True
         return False
 
     async def _bring_checkpoints(self) -> None:
-        """The hosts keep their checkpoints unless this machine has got those of the best one."""
+        """The hosts keep their checkpoints unless the local host received those of the best one."""
         if self._job.checkpoints is None:
             return
         if self._job.options.is_gossip:  # each peer continues only from its own checkpoints

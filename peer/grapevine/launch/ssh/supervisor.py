@@ -26,15 +26,15 @@ from grapevine.system.passed_signals import FOR_SCRIPT
 
 #: The pause between two connections grows from the first number of seconds to the second.
 FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
-#: If the other hosts fail within so many seconds too, the cause is the script.
+#: If the other hosts fail within this many seconds too, the cause is the script.
 SAME_ERROR_SECONDS: Final = 3.0
-#: After an error before the first step, the other hosts have so many seconds to make a step, or to fail too.
+#: After an error before the first step, the other hosts have this many seconds to run a step, or to fail too.
 FIRST_STEP_SECONDS: Final = 30.0
-#: After so many seconds without a message of a host, the terminal follows another one. ssh gives up much later.
+#: After this many seconds without a message of a host, the terminal follows another one. ssh gives up much later.
 QUIET_SECONDS: Final = 5.0
-#: A host starts again so often after errors of its script. A kill counts only if no other host survives it.
+#: The maximum number of restarts of a host after errors of its script. A kill counts only if no other host survives it.
 MAX_RESTARTS: Final = 3
-#: A script that has run for so many seconds has overcome its last failure.
+#: A script that has run for this many seconds has overcome its last failure.
 STABLE_SECONDS: Final = 60.0
 #: How long the launcher tries to connect if all hosts are lost.
 LOST_SECONDS: Final = 600.0
@@ -45,8 +45,15 @@ OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkp
 
 
 class Supervisor:
-    """attempts: the current one of each host, the oldest first. changed: set after each event. is_ending: whether no host starts any more.
-    code: the exit code of the last failure. last_codes: that of the last script on each host."""
+    """Starts, monitors and restarts the script on all hosts.
+
+    Attributes:
+        attempts: The current one of each host, the oldest first.
+        changed: Set after each event.
+        is_ending: Whether no host starts any more.
+        code: The exit code of the last failure.
+        last_codes: The exit code of the last script on each host.
+    """
 
     def __init__(self, job: Job, terminal: Terminal) -> None:
         self.attempts: list[Attempt] = []
@@ -130,7 +137,7 @@ class Supervisor:
         problems = {host: named[host.name] for host in found if host.name in named and not found[host][0].closed.done()}
         if problems and (self._needs_all or len(found) - len(problems) < 2):
             host, problem = next(iter(problems.items()))
-            raise ConfigError(f"--hosts: {host.name} can't take part: {problem}")
+            raise ConfigError(f"--hosts: {host.name} can't join the run: {problem}")
         for host in sorted(found, key=lambda host: host.name != self._network.hub):
             if host not in problems:
                 self._sizes[host] = host.slots or found[host][1].num_gpus or 1
@@ -182,7 +189,7 @@ class Supervisor:
                     self._terminal.notify(f"can't reach {host.name}: {lost}; trying again as long as the run lasts")
                 self._states[host] = "lost"
             except Unusable as unusable:
-                self._terminal.notify(f"{host.name} takes no part: {unusable}")
+                self._terminal.notify(f"{host.name} is excluded from the run: {unusable}")
                 self.code = ExitCode.CONFIG
                 if host in self._sizes:
                     self._end_without(host, self.code)
@@ -255,7 +262,7 @@ class Supervisor:
         if self._needs_all and not (self.is_ending or any(each.peer for each in self.attempts)):
             self.is_ending, self.code = True, code
             self._terminal.notify(
-                f"the script on {host.name} has made no step, and the run can't begin without its data"
+                f"the script on {host.name} ran no training step, and the run can't begin without its data"
             )
 
     def _may_start(self, host: Host) -> bool:
@@ -327,7 +334,7 @@ class Supervisor:
         for each in () if self.is_ending else self.finished:
             if each.steps < most and (each.lacks_mean or not self._job.options.is_gossip):
                 each.is_early = True
-                self._terminal.notify(f"the script on {each.name} has ended with fewer steps than on other hosts")
+                self._terminal.notify(f"the script on {each.name} ended with fewer steps than on other hosts")
                 self._follow()
 
     def _follow(self) -> None:
@@ -343,7 +350,7 @@ class Supervisor:
                 each.ended.set_result(ExitCode.ABSENT)
 
     async def _starts_again(self, attempt: Attempt) -> bool:
-        """Report a failure, and return whether another start may cure it. Raise Unusable."""
+        """Report a failure, and return whether another start may fix it. Raise Unusable."""
         if not (code := attempt.ended.result()) or self.is_ending:
             return False
         lines, earlier = attempt.last_lines, self.running
@@ -361,7 +368,7 @@ class Supervisor:
         has_survivor = bool(self.finished) or any(each in earlier for each in hopeful)
         if code == ExitCode.INCOMPLETE and self.finished and self._job.options.given.get("partition") != "own":
             attempt.is_dropped = True
-            self._terminal.notify(f"{attempt.name} was behind at the end; the results are those of another host")
+            self._terminal.notify(f"{attempt.name} was behind at the end; the results come from another host")
             self._follow()
             return False
         errors, shown, self.code = self._errors[attempt.name], self._terminal.shown, code
@@ -374,7 +381,7 @@ class Supervisor:
         is_final = attempt.is_stopped or code in FINAL_CODES
         again = not (self.is_ending or self.finished or is_final) and len(errors) <= MAX_RESTARTS
         attempt.is_dropped = has_survivor
-        sentence = f"the script on {attempt.name} ended with exit code {code}{'; it starts again' * again}"
+        sentence = f"the script on {attempt.name} ended with exit code {code}{'; restarting it' * again}"
         if is_error and last.startswith("FileNotFoundError") and not attempt.ready.is_shared:
             sentence += "; a host gets files that git ignores only with --copy PATH"
         self._terminal.notify("\n".join([sentence, *([] if is_known else lines)]))

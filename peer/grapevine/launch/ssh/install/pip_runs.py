@@ -27,7 +27,7 @@ ERROR_LINES: Final = 8
 
 
 class Failure(Exception):
-    """The message is the reason and the cure."""
+    """The installation failed. The message gives the reason and the fix."""
 
 
 def name_of(requirement: str) -> str:
@@ -38,8 +38,13 @@ def name_of(requirement: str) -> str:
 
 
 class Pip:
-    """Runs pip with the user's settings for indexes, but lets it write only into the cache. work: its current and temporary folder.
-    lock: a descriptor that it inherits, so that no other installation begins while it lives. needed: as in `Install`."""
+    """Runs pip with the user's settings for indexes, but lets it write only into the cache.
+
+    Args:
+        work: Its current and temporary folder.
+        lock: A descriptor that it inherits, so that no other installation begins while it lives.
+        needed: The names of the packages without which no script runs.
+    """
 
     def __init__(self, link: Link, needed: Sequence[str], work: Path, lock: int) -> None:
         self._link, self._needed, self._work, self._lock = link, needed, work, lock
@@ -53,7 +58,7 @@ class Pip:
         if not (wheel := next(Path(os.__file__).parent.glob("ensurepip/_bundled/pip-*.whl"), None)):
             self._link.fetch([PIP], self._work)
             if not (wheel := self._work / PIP).stat().st_size:
-                raise Failure("it has no pip, and this machine has none to send; run `uv pip install pip` here")
+                raise Failure("it has no pip, and the local host has none to send; run `uv pip install pip` here")
         shutil.unpack_archive(wheel, self._work / "program", "zip")
         return self._work / "program/pip/__pip-runner__.py"
 
@@ -120,7 +125,11 @@ class Pip:
 
 
 def _progress(output: str, before: int, now: int) -> str:
-    """Describe the state of pip. before, now: the numbers of packages in the layer."""
+    """Describe the state of pip.
+
+    Args:
+        before, now: The numbers of packages in the layer.
+    """
     if names := re.search("Installing collected packages: (.*)", output):
         return f"{now} of {max(before + len(names[1].split()), now)} packages"
     return f"fetching {name}" if (name := _last_package(output)) else "running pip"
@@ -140,8 +149,8 @@ def _errors(output: str) -> str:
         r"connection broken by.*|The repository located at.*?ignored", re.sub(r"<.*?>[:,] ", "", output)
     )[-1:]
     if "subprocess-exited-with-error" in output and "Failed to build" not in output:
-        causes.append(f"the build of {_last_package(output)} has failed")
-    return "\n".join(f"  {line.strip()[:200]}" for line in [*causes, *lines[-ERROR_LINES:]] or ["pip has failed"])
+        causes.append(f"the build of {_last_package(output)} failed")
+    return "\n".join(f"  {line.strip()[:200]}" for line in [*causes, *lines[-ERROR_LINES:]] or ["pip failed"])
 
 
 def site_of(layer: Path) -> Path:
