@@ -49,7 +49,9 @@ COLUMNS = ("| option | default | what it does |", "|---|---|---|")
 def reference() -> str:
     """Return the text of docs/reference/options.md."""
     run = get_command(app).commands["run"]  # type: ignore[attr-defined]
-    options = [each for each in run.params if each.param_type_name == "option" and not each.hidden]
+    options = [
+        each for each in run.params if each.param_type_name == "option" and not each.hidden and not each.is_eager
+    ]
     lines = [HEADER]
     for panel in (None, MACHINES, SHARING, GOSSIP):
         lines += [f"### {panel}\n"] * bool(panel)

@@ -28,6 +28,7 @@ from grapevine.cli.options import (
     switch,
     with_options,
 )
+from grapevine.cli.short_help import RunCommand
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, Config
@@ -118,6 +119,12 @@ def _root(
     ] = False,
 ) -> None:
     return None
+
+
+# The help lists the commands in the order of their registration.
+app.command(cls=RunCommand, context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})(
+    script.run
+)
 
 
 @app.command()
@@ -236,9 +243,6 @@ def peer(config: Config) -> None:
     from grapevine.cli.standalone import run_standalone
 
     run_standalone(config, console)
-
-
-app.command(context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})(script.run)
 
 
 @app.command(cls=JoinCommand)

@@ -18,6 +18,7 @@ from grapevine.cli import places
 from grapevine.cli.options import switch, with_typed_options
 from grapevine.cli.run_file import launcher_options
 from grapevine.cli.script_help import GOSSIP, HELP, MACHINES, SHARING
+from grapevine.cli.short_help import ShortHelp
 from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.local.processes import launch
@@ -198,6 +199,7 @@ def run(
     trust_optimizer: TrustOptimizer = None,
     freeze_batch_norm: FreezeBatchNorm = None,
     mix_gradients: MixGradients = None,
+    short_help: ShortHelp = False,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
     if file is not None:
