@@ -21,12 +21,14 @@ HEADER = """\
 ## Options for a script
 
 `grapevine run [OPTIONS] SCRIPT [ARGS...]` runs [your own script](../guides/own-script.md). Write its options before the name of the script.
+`grapevine run -h` shows only the most common ones.
 
 `grapevine.join(..., local_steps=4, config="run.toml")` has the same options by their Python names, except those that start processes. The
 file of `--config` may contain every option: `local_steps = 4`, `hosts = ["alice", "bob"]`, `full_precision = true`, or `module = true` for
-`-m`. An option that may be repeated takes a list. Paths start at the current folder.
+`-m`. An option that may be repeated takes a list. Paths are relative to the current folder.
 
-The command line has precedence over the file. So `--join`, `--hosts`, `--hostfile` or several tasks of Slurm replace its hosts.
+The command line has precedence over the file. So `--join`, `--hosts`, `--hostfile` or a Slurm job with several tasks replaces the
+hosts in the file.
 A script gets no options from GRAPEVINE_* variables.
 An option that would have no effect is an error, unless the file has its default value.
 """
@@ -40,7 +42,7 @@ These options apply to `grapevine up`, `peer`, `join`, `simulate` and `compare`.
 3. in the file of `--config FILE`: `batch_size = 32`. `grapevine init` writes such a file with all options
 4. in the `defaults` of the [task](../guides/own-task.md)
 
-Options with a star (*) must be equal on all peers. Peers that differ in one refuse each other.
+Options with a star (*) must be equal on all peers. Peers with different values refuse to connect.
 `grapevine COMMAND --help` shows the options of a command.
 """
 COLUMNS = ("| option | default | what it does |", "|---|---|---|")

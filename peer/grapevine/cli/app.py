@@ -43,7 +43,7 @@ from grapevine_topology import TopologyError
 
 app = typer.Typer(
     name="grapevine",
-    help="Peer-to-peer training for PyTorch on unlike and unreliable machines.",
+    help="Fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines. Start with `grapevine run -h`.",
     cls=Commands,
     context_settings={"help_option_names": ["--help", "-h"]},
     no_args_is_help=True,
@@ -134,10 +134,13 @@ def up(
     open_page: Annotated[bool, switch("--open", "Open the web page of peer 0 in the browser")] = False,
     alone: Annotated[
         bool,
-        switch("--alone", "Also train one machine alone, as fast as the fastest peer, and compare it with the cluster"),
+        switch(
+            "--alone",
+            "Also train a single-machine baseline at the speed of the fastest peer, and compare the cluster with it",
+        ),
     ] = False,
 ) -> None:
-    """Run a cluster of several peers on this machine, with a live view, until the target loss or a limit."""
+    """Train a task (a built-in model or a grapevine.Task) with several peers on this host, and show a live view."""
     if open_page and config.metrics_port < 0:
         raise ConfigError("--open: with --metrics-port -1 there is no page; leave out --metrics-port, or set a port")
     configure_logs(config.log_format, config.log_level, config.peer)
@@ -174,11 +177,11 @@ def simulate(
         bool,
         switch(
             "--exact",
-            "Compute each chunk of a batch separately, as real peers do; slower, but with exactly their results",
+            "Compute each micro-batch separately, as real peers do. This is slower, but reproduces their results exactly",
         ),
     ] = False,
     parameters: Annotated[
-        int, typer.Option("--parameters", min=1, help="With --task timing: size of the model, in 32-bit numbers")
+        int, typer.Option("--parameters", min=1, help="With --task timing: number of float32 parameters of the model")
     ] = 50_826,
 ) -> None:
     """Simulate a cluster in virtual time, in one process: hundreds of peers, or thousands with --task timing."""
@@ -239,7 +242,7 @@ def _names(text: str) -> list[str]:
 @app.command()
 @with_options(all_but())
 def peer(config: Config) -> None:
-    """Run one peer of a cluster. Set the addresses of all peers with --address or in the config file."""
+    """Run one peer of a cluster that trains a task. Set the addresses of all peers with --address or in the config file."""
     from grapevine.cli.standalone import run_standalone
 
     run_standalone(config, console)
@@ -248,7 +251,7 @@ def peer(config: Config) -> None:
 @app.command(cls=JoinCommand)
 @with_options(JOIN_OPTIONS)
 def join(config: Config, address: AnyPeer, task: Task = None, announce: script.Announce = None) -> None:
-    """Join a running cluster with a new machine, which takes the place of a missing peer."""
+    """Join a running task from this host, in place of a missing peer. For a script, use `grapevine run --join`."""
     from grapevine.cli.join import join
 
     join(address, config, console, task, announce)
@@ -262,7 +265,7 @@ def forward(
     secret_file: SecretFile = None,
     certificates: Certificates = None,
 ) -> None:
-    """Connect scripts on hosts behind NAT or firewalls, from a reachable host without a GPU or data."""
+    """Forward traffic between peers behind NAT or firewalls. Run it on a host that they can all reach; it needs no GPU or data."""
     from grapevine.cli.forward import forward
 
     check_address(listen, "--listen")
@@ -271,7 +274,7 @@ def forward(
 
 @app.command()
 def invite(address: AnyPeer, secret_file: SecretFile = None, certificates: Certificates = None) -> None:
-    """Print the commands with which a new machine joins a running cluster, and the secret of the cluster."""
+    """Print the command and the secret that a new host needs to join a running cluster."""
     from grapevine.cli.join import invite
 
     invite(address, find_keyring(certificates, secret_file, os.environ), console)
@@ -284,7 +287,7 @@ def plan(
     as_json: AsJson = False,
     rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds to show")] = 24,
 ) -> None:
-    """Print a topology, and which peers exchange in each round. MATCHA chooses these peers, unless the topology changes in every round."""
+    """Print a gossip topology and its active edges in each round. For a static graph, this is the MATCHA schedule."""
     from grapevine.cli.plan import show_plan
 
     show_plan(config, console, as_json=as_json, rounds=rounds)
@@ -342,7 +345,7 @@ def secret(
     except OSError as error:
         raise ConfigError(f"can't create {path}: {error.strerror}") from None
     console.print(
-        f"wrote {path}; copy it to every machine of the cluster, and start each peer with --secret-file FILE",
+        f"wrote {path}; copy it to every host of the cluster, and start each peer with --secret-file FILE",
         soft_wrap=True,
     )
 

@@ -80,7 +80,7 @@ class Mean:
                 raise Fatal(ExitCode.CONFIG, str(error)) from None
         what = f"the mean of {len(self.peers)} of {config.peers} peers"
         if _shares_batches(first):
-            what = f"the newest model, that of peer {first.peer}"
+            what = f"the newest model, from peer {first.peer}"
         reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))
         reporter.model(path)
 

@@ -34,7 +34,7 @@ Hosts = Annotated[
     typer.Option(
         "--hosts",
         metavar="HOST,...",
-        help="Run the script on these hosts through ssh. HOST:4 starts four processes there",
+        help="Run the script on these hosts through ssh. HOST:4 starts four peers on that host",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -52,7 +52,8 @@ Python = Annotated[
     typer.Option(
         "--python",
         metavar="PATH",
-        help="The Python on the hosts; if repeated, each takes the first that has Grapevine (default: the same as here, or their python3)",
+        help="Python interpreter on the hosts. If repeated, each host uses the first one that has Grapevine "
+        "(default: the same path as on this host, or python3)",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -60,7 +61,7 @@ Install = Annotated[
     bool | None,
     switch(
         "--install",
-        "Give each host an environment in its cache, with this Grapevine and the package versions of this machine",
+        "Install a cached virtual environment on each host, with the same versions of Grapevine and other packages as here",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -98,7 +99,7 @@ Port = Annotated[
         metavar="N",
         min=1,
         max=65535,
-        help=f"With --hosts or Slurm, the port on which the machines listen (default: {PORT}, or one from the number of the job)",
+        help=f"With --hosts or Slurm, the port on which the hosts listen (default: {PORT}, or derived from the Slurm job id)",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -119,7 +120,7 @@ def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -
         if given[name] is not None and has_hosts:
             raise ConfigError(f"--{name}: with --hosts, the hosts find their addresses themselves; leave it out")
         if given[name] is not None and not given["join"]:
-            raise ConfigError(f"--{name}: this option needs --join, with the address that the other machines use")
+            raise ConfigError(f"--{name}: this option needs --join, with the address that the other hosts use")
     for name in ONLY_WITH_HOSTS:
         if given[name] and not has_hosts:
             raise ConfigError(f"--{name}: this option needs --hosts or --hostfile, before the script {given['script']}")

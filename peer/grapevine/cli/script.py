@@ -38,7 +38,7 @@ Local = Annotated[
         "--local",
         metavar="N",
         min=1,
-        help="Number of processes on this machine, or on each host (default: 1, but one for each GPU with --hosts or Slurm)",
+        help="Number of peers (processes) to start on each host (default: 1, but one per GPU with --hosts or Slurm)",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -47,7 +47,7 @@ Join = Annotated[
     typer.Option(
         "--join",
         metavar="HOST:PORT",
-        help="Address of a machine of the cluster; may be repeated. The first machine begins the run",
+        help="Address of a peer of the cluster; may be repeated. The peer at the first address starts the run",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -55,7 +55,7 @@ LogDir = Annotated[
     Path | None,
     typer.Option(
         "--log-dir",
-        help="With --local, --hosts or Slurm, write what each process or host prints to a file in this folder",
+        help="With --local, --hosts or Slurm, write the output of each peer or host to a file in this folder",
         rich_help_panel=MACHINES,
     ),
 ]
@@ -64,8 +64,8 @@ Split = Annotated[
     typer.Option(
         "--split",
         metavar="calls|loader",
-        help="What the machines divide. calls: the calls of the model, with the result of one machine. loader: the batches, so the "
-        "script sees only its part, as with DDP (default: calls; loader with gossip)",
+        help="How to shard the work. calls: shard each forward pass, with the same result as on one machine. loader: shard the data "
+        "loader, so that the script sees only its shard of each batch, as with DDP (default: calls; loader with gossip)",
         rich_help_panel=SHARING,
     ),
 ]
@@ -73,13 +73,15 @@ MinBatchNorm = Annotated[
     int | None,
     typer.Option(
         "--min-batch-norm",
-        help=f"A model with BatchNorm gets at least so many samples on each machine (default: {MIN_BATCH_NORM})",
+        help=f"Minimum number of samples per peer for a model with BatchNorm (default: {MIN_BATCH_NORM})",
         rich_help_panel=SHARING,
     ),
 ]
 FullPrecision = Annotated[
     bool | None,
-    switch("--full-precision", "Never send values with 8 bits, even on slow links", rich_help_panel=SHARING),
+    switch(
+        "--full-precision", "Never quantize gradients or models to int8, even on slow links", rich_help_panel=SHARING
+    ),
 ]
 TrustedNetwork = Annotated[
     bool | None,
@@ -93,7 +95,7 @@ ReloadData = Annotated[
     bool | None,
     switch(
         "--reload-data",
-        "Each process loads every batch itself, also during a fast-forward. For datasets with side effects or hidden state",
+        "Make each peer load every batch, even while it catches up (fast-forwards). For datasets with side effects or hidden state",
         rich_help_panel=SHARING,
     ),
 ]
@@ -101,7 +103,7 @@ ResumeChanged = Annotated[
     bool | None,
     switch(
         "--resume-changed",
-        "Continue from a checkpoint although the script or its arguments have changed",
+        "Resume from a checkpoint even if the script or its arguments changed",
         rich_help_panel=SHARING,
     ),
 ]
@@ -109,7 +111,7 @@ SiteSteps = Annotated[
     int | None,
     typer.Option(
         "--site-steps",
-        help="With --partition own, how many steps the script makes at this site (default: from its framework, schedule or epoch)",
+        help="With --partition own, the number of optimizer steps at this site (default: from its framework, schedule or epoch)",
         rich_help_panel=GOSSIP,
     ),
 ]
@@ -117,7 +119,7 @@ KeepTraining = Annotated[
     bool | None,
     switch(
         "--keep-training",
-        "With --partition own, train on after another site has ended. The model can forget the data of that site",
+        "With --partition own, keep training after another site finishes. The model can forget the data of that site",
         rich_help_panel=GOSSIP,
     ),
 ]
@@ -135,7 +137,7 @@ TrustOptimizer = Annotated[
     switch(
         "--trust-optimizer",
         "With --partition own: declare that a custom optimizer adds no clipping or noise, so that the sites may exchange the "
-        "gradients that it gets.",
+        "gradients before its step",
         rich_help_panel=GOSSIP,
     ),
 ]
@@ -143,8 +145,8 @@ FreezeBatchNorm = Annotated[
     int | None,
     typer.Option(
         "--freeze-batch-norm",
-        help="With --partition own, freeze the common statistics of BatchNorm after this number of steps, the same at all sites; 0 means "
-        "never. Deep networks can diverge (default: automatic)",
+        help="With --partition own, freeze the shared BatchNorm statistics after this many steps; 0 means never. Use the same value "
+        "at all sites. Freezing can make deep networks diverge (default: automatic)",
         rich_help_panel=GOSSIP,
     ),
 ]
@@ -161,7 +163,7 @@ Torchrun = Annotated[
     bool | None,
     switch(
         "--torchrun",
-        "The script is written for torchrun. The result is that of torchrun --nproc-per-node 1",
+        "Run a DDP script that was written for torchrun. The result is the same as with torchrun --nproc-per-node 1",
         rich_help_panel=SHARING,
     ),
 ]
@@ -201,7 +203,7 @@ def run(
     mix_gradients: MixGradients = None,
     short_help: ShortHelp = False,
 ) -> None:
-    """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
+    """Train an unmodified PyTorch script data-parallel, on one or several hosts."""
     if file is not None:
         context.params |= launcher_options(context, file)
     _run(context, typed, file, [script, *(arguments or [])])
@@ -241,7 +243,7 @@ def _run(context: typer.Context, typed: dict[str, Any], file: Path | None, words
 def _check_cluster(options: ScriptOptions, addresses: Sequence[str], num_loops: int) -> None:
     given = options.given
     if num_loops > SLOTS and not options.is_gossip:
-        raise ConfigError(f"--local: a cluster has at most {SLOTS} machines, not {num_loops}")
+        raise ConfigError(f"--local: a cluster has at most {SLOTS} peers, not {num_loops}")
     if num_loops > given.get("peers", num_loops):
         raise ConfigError(f"--peers: this number counts all processes, so it must be at least {num_loops}")
     for address in addresses:

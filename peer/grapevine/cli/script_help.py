@@ -17,7 +17,7 @@ from grapevine.options.scripts import (
     START_SECONDS,
 )
 
-MACHINES, SHARING, GOSSIP = "Machines", "Work and results", "Gossip"
+MACHINES, SHARING, GOSSIP = "Hosts and peers", "Sharding and checkpoints", "Gossip and federated training"
 _GOSSIP_ALGORITHMS: Final = [name for name in METHODS if name not in (SHARED_BATCH, *REFUSED)]
 _PANELS: Final = {
     **dict.fromkeys((*OF_GOSSIP, "algorithm", "partition"), GOSSIP),
@@ -25,37 +25,40 @@ _PANELS: Final = {
 }
 #: The options that have another meaning or default than for a task.
 _TEXTS: Final = {
-    "algorithm": f"{SHARED_BATCH} gives the result of one machine. With gossip, each machine makes its own steps, and mixes its model "
-    f"with others: {', '.join(_GOSSIP_ALGORITHMS)} (default: {SHARED_BATCH}; ring-all-reduce with --partition own; dpsgd with "
-    "--topology, or with options of rounds such as --closing)",
-    "peers": "With --join, the number of processes on all machines (default: all that --local, --hosts or Slurm start; else "
+    "algorithm": f"{SHARED_BATCH} is synchronous data parallelism; see --split. With gossip, each peer takes its own optimizer steps "
+    f"and averages its model with other peers: {', '.join(_GOSSIP_ALGORITHMS)}, or module:Class for your own algorithm "
+    f"(default: {SHARED_BATCH}; ring-all-reduce with --partition own; dpsgd with "
+    "--topology, or with a gossip option such as --closing)",
+    "peers": "With --join, the total number of peers on all hosts (default: all that --local, --hosts or Slurm start; else "
     f"--min-peers, or up to {SLOTS} for {joined(OPEN_SIZE)})",
-    "run": "Name of the run, on its page and in its metrics. A machine with this option joins no other run (default: the name of the "
+    "run": "Name of the run, shown on its web page and in its metrics. The peer joins only a run with this name (default: the name of the "
     "script and a number)",
-    "seed": "Seed of random graphs, of the choice of neighbours, and of an unseeded script, but never of the noise of a site (default: 0)",
+    "seed": "Seed for random graphs, for the choice of neighbours, and for a script that sets no seed. It never seeds the privacy noise "
+    "of a federated site (default: 0)",
     "topology": f"{described('topology')} (default: complete for noloco, star for sync-sgd, else ring)",
-    "closing": "When a round ends. first: when the first peer has made its steps; barrier: when all peers have; quorum: when a share of "
-    "the neighbours has; deadline: after a time limit; none: each peer has its own rounds (default: none for relay and ad-psgd, "
+    "closing": "When a round ends. first: when the first peer finishes its steps; barrier: when all peers do; quorum: when a fraction of "
+    "the neighbours do; deadline: after a time limit; none: rounds are asynchronous (default: none for relay and ad-psgd, "
     "barrier for ring-all-reduce and local steps with --partition own, else first)",
     "in_flight": "What happens to a step that is not finished when the round ends. carry: it counts in the next round; drain: the peer "
     "waits for it (default: carry)",
     "weighting": f"{described('weighting')} (default: samples; peers with relay)",
-    "partition": "iid: all machines have the same data, and divide its batches. own: each machine trains on its own data set, which "
-    "stays there (default: iid)",
-    "local_steps": "For slow links: each machine makes so many steps between two exchanges. Without other options of gossip, it selects "
+    "partition": "iid: all peers have the same dataset, and shard its batches. own: federated training, in which each peer (site) "
+    "trains on its own, possibly non-IID dataset and never sends it (default: iid)",
+    "local_steps": "For slow links: number of optimizer steps between two synchronizations. Without other gossip options, it selects "
     f"diloco with --outer-lr 1, --outer-momentum 0.5 and --closing deadline (default: {default_of('local_steps')})",
-    "whole_batches": "Each machine computes whole batches of its own: the steps get better, not shorter. Selects --split loader",
-    "checkpoint": "Save the training regularly in this folder. After all machines have stopped, the same command continues it",
+    "whole_batches": "Give each peer a full batch, as DDP does. The global batch grows with the number of peers, and steps do not get "
+    "faster. Implies --split loader",
+    "checkpoint": "Save checkpoints in this folder. If all peers stop, the same command resumes the run",
     "checkpoint_every": f"Seconds between two checkpoints (default: {CHECKPOINT_SECONDS:g}, and more if saving takes long)",
-    "listen": "The HOST:PORT at which the connections to --announce arrive; without that option, those to the first address of --join",
-    "log_level": "Level of the daemon's log: debug, info, warning, error. info shows each new plan and leader (default: error)",
+    "listen": "Local HOST:PORT to bind. It receives the connections to --announce, or else those to the first address of --join",
+    "log_level": "Level of the daemon's log: debug, info, warning, error. info shows each new sharding plan and leader (default: error)",
     "log_format": "Format of the daemon's log: text or json (default: text)",
-    "tracing": "Export each new plan and leader, or the rounds of gossip, as OpenTelemetry spans. Needs grapevine-train[tracing]",
+    "tracing": "Export each new sharding plan and leader, or each gossip round, as OpenTelemetry spans. Needs grapevine-train[tracing]",
     "secret_file": "File with the secret of the cluster",
     "metrics_port": "Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next "
     "ones. 0: any free port, -1: none (default: 0)",
-    "preset": "Time-outs for links: local, lan, or wan for machines far apart (default: local on one machine, else lan)",
-    "min_peers": "Training begins when so many peers are connected (default: the number of --local or --peers, or else 1)",
+    "preset": "Network timeouts: local, lan, or wan for distant hosts (default: local on one host, else lan)",
+    "min_peers": "Start training when this many peers are connected (default: the number of --local or --peers, or else 1)",
     "start_timeout": f"{described('start_timeout')} (default: {START_SECONDS:g}; {PATIENT_SECONDS:g} with --min-peers)",
 }
 

@@ -104,7 +104,7 @@ async def _run(
         if host.has_reached_limit or results.seconds_to_target is not None:
             _note_end(slot)
         if host.newer_peer is not None:
-            old = f"peer {host.peer} has only an old model, of round {report['round']}; peer {host.newer_peer} has a newer one"
+            old = f"peer {host.peer} has only an old model, from round {report['round']}; peer {host.newer_peer} has a newer one"
             reporter.emit(old, "old-model", style="yellow", round=report["round"], member=host.newer_peer)
         if host.seconds():
             facts = {name: report[name] for name in ("peer", "rounds", "samples")}

@@ -76,12 +76,12 @@ def _facts(reply: StatusReply) -> Table:
     table.add_row("samples", f"{reply.samples:,}{fates}")
     if not math.isnan(reply.train_loss):
         table.add_row("batch loss", f"{reply.train_loss:.4f}")
-    age = "" if shared else f"; gradient age at most {reply.max_staleness} updates"
+    age = "" if shared else f"; gradient staleness at most {reply.max_staleness} updates"
     table.add_row("idle", f"{reply.idle_fraction:.1%} of {reply.seconds:.1f} s{age}")
     table.add_row("bytes", f"{format_bytes(reply.bytes_sent)} sent, {format_bytes(reply.bytes_received)} received")
     if reply.rounds_alone >= ALONE_ROUNDS:
         why = (
-            "all other machines are lost"
+            "all other peers are lost"
             if shared
             else f"all exchanges of the last {reply.rounds_alone} rounds were dropped"
         )
@@ -95,12 +95,12 @@ def _about_script(script: ScriptStatus) -> dict[str, str]:
     """Return the lines that only a script has, by their names."""
     lines = {
         "script": ", ".join(filter(None, (f"on {script.host}", script.device))),
-        "warning": script.problem and f"this machine {script.problem}",
+        "warning": script.problem and f"this peer {script.problem}",
         "progress": format_progress(script),
-        "part": f"{script.part:.0%} of each batch" if script.part else "",
-        "gain": format_gain(script) if script.state == "training" else "",
-        "computed again": ", ".join(
-            f"{rows:,} rows of peer {owner}" for owner, rows in sorted(script.recomputed.items())
+        "shard": f"{script.part:.0%} of each batch" if script.part else "",
+        "speedup": format_gain(script) if script.state == "training" else "",
+        "recomputed": ", ".join(
+            f"{samples:,} samples of peer {owner}" for owner, samples in sorted(script.recomputed.items())
         ),
     }
     return {name: text for name, text in lines.items() if text}

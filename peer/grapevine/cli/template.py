@@ -7,7 +7,7 @@ import json
 import textwrap
 from pathlib import Path
 
-from grapevine.cli.options import ALIKE, PANELS, described
+from grapevine.cli.options import PANELS, described
 from grapevine.options.config import CHOICE_OPTIONS, declared, is_alike
 from grapevine.options.methods import METHODS
 from grapevine.system.exit_codes import ConfigError
@@ -24,8 +24,8 @@ FILE_HEADER = """\
 # `run`. To set an option that begins with #, remove the #. These options have
 # no default, or a default that depends on the task, script or algorithm, or
 # exist only with some algorithms, topologies and so on. The command line has
-# precedence over this file, and for a task so have GRAPEVINE_* variables.
-# Options with the mark [alike] must be equal on all peers.
+# precedence over this file, as do GRAPEVINE_* variables for a task.
+# Options marked [cluster-wide] must be equal on all peers.
 """
 
 
@@ -35,7 +35,7 @@ def template() -> str:
         lines.append(f"# --- {title.lower()} ---\n")
         for name in names:
             default = declared(name).default
-            text = described(name) + (ALIKE if is_alike(name) else "")
+            text = described(name) + (" [cluster-wide]" if is_alike(name) else "")
             lines += textwrap.wrap(text, COLUMNS, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
             off = "# " if default is None or name in VARIABLE_DEFAULTS or name in CHOICE_OPTIONS else ""
             lines.append(f"{off}{name} = {'...' if default is None else _toml(default)}\n")

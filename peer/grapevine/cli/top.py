@@ -121,7 +121,7 @@ def _about_scripts(crawl: Crawl) -> Iterator[Text]:
     if script.counter:
         yield Text(f"progress {format_progress(script)}", style="bold not dim")
     if len(crawl.rows) > 1:
-        yield Text(f"gain {format_gain(script)}", style="not dim")
+        yield Text(f"speedup {format_gain(script)}", style="not dim")
     for absence in script.missing:
         if absence.is_valid(MAX_PEERS):
             yield Text(printable(absence.sentence(has_ended=script.state == "ended"), MAX_TEXT), style="red not dim")

@@ -318,7 +318,7 @@ class Cluster:
             self._files.watch()
         self._daemon.see_news()
         if self.num_others + 1 < self._request.min_peers and self._request.seed is None:
-            print_notice(f"waiting until {self._request.min_peers} machines are connected, at most two minutes")
+            print_notice(f"waiting until {self._request.min_peers} peers are connected, at most two minutes")
 
     def _begin_skipping(self) -> None:
         exchanges, _, forward = self._hooks.parts

@@ -37,9 +37,7 @@ from grapevine.system.own_process import print_notice
 SILENT_SECONDS: Final = 30.0
 LENT: Final = "lent "
 DEPARTURES: Final = {"": "", "ended": "a peer has left; ", "lost": "a peer is lost; "}
-ROUNDED: Final = (
-    "the machines exchange 8 bits for each value, to save time on slow links; --full-precision forbids this"
-)
+ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
 
 
 class ClusterError(Exception):
@@ -110,7 +108,7 @@ class DaemonConnection:
         if self.num_others:
             print_notice(f"joined {_peers(self.num_others)} as peer {joined.peer}")
         else:
-            others = "processes of this machine" if joined.address.startswith("127.") else "machines"
+            others = "processes on this host" if joined.address.startswith("127.") else "hosts"
             print_notice(
                 f"started a cluster as peer {joined.peer}; other {others} can join at {joined.entry or joined.address}"
             )
@@ -154,7 +152,7 @@ class DaemonConnection:
                 send(self._connection, message)
 
     def send_state(self, packed: Tensor) -> None:
-        if path := _write(packed, "another machine can't join yet"):
+        if path := _write(packed, "another peer can't join yet"):
             self.send(Saved(path))
 
     def send_checkpoint(self, state: CheckpointState, packed: Tensor | None) -> None:
@@ -165,12 +163,12 @@ class DaemonConnection:
         self.send(Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
 
     def send_frozen(self, request: Frozen, packed: Tensor) -> None:
-        self.send(request._replace(path=_write(packed, "another machine can't join yet")))
+        self.send(request._replace(path=_write(packed, "another peer can't join yet")))
 
     def export(self, trained: Iterable[Tensor], steps: int) -> None:
         """Send the weights of the models with these parameters."""
         self.must_export = False
-        self.send(Exported(_write(pack_tree(exported(trained, steps)), "the export has failed")))
+        self.send(Exported(_write(pack_tree(exported(trained, steps)), "the export failed")))
 
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
@@ -207,7 +205,7 @@ class DaemonConnection:
                 case _:
                     if self._is_far_behind and isinstance(message, Start | Summed):
                         print_notice(
-                            "the machine that made the steps is lost; this one continues with its own, older model"
+                            "the peer that was training is lost; this peer continues with its own, older model"
                         )
                     if isinstance(message, Summed) and message.has_rounded and not self._has_rounded:
                         self._has_rounded = True
@@ -225,7 +223,7 @@ class DaemonConnection:
         if not self._has_rested:
             self._has_rested = True
             reason = too_slow(link_seconds, self.cure) if link_seconds else "the steps are faster without it"
-            print_notice(f"this machine rests and gets the model later, because {reason}")
+            print_notice(f"this peer is idle and receives the model later, because {reason}")
 
 
 def _write(packed: Tensor, consequence: str) -> str:
@@ -235,7 +233,7 @@ def _write(packed: Tensor, consequence: str) -> str:
         path = make_file(packed.numel())
         path.write_bytes(packed.numpy().data)
     except OSError as error:
-        print_notice(f"{consequence}: can't write the state of this training: {error.strerror}")
+        print_notice(f"{consequence}: can't write the training state: {error.strerror}")
         if path is not None:
             remove_file(path)
         return ""

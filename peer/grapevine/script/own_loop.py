@@ -79,7 +79,7 @@ def _as_models(model: object) -> list[nn.Module]:
 def _read_answer(line: str) -> tuple[str, ClusterRequest]:
     """Return the address of the daemon and the checked options from the line that it prints. Raises ClusterError."""
     if not line:
-        raise ClusterError("the daemon has ended at its start")
+        raise ClusterError("the Grapevine daemon exited during startup")
     answer = json.loads(line)
     if "error" in answer:
         raise ClusterError(answer["error"], ExitCode.CONFIG)

@@ -336,7 +336,7 @@ def _find_class(module: ModuleType, name: str) -> type[Task]:
         tasks = [n for n, v in vars(module).items() if inspect.isclass(v) and issubclass(v, Task) and v is not Task]
         raise TaskError(f"module {module.__name__!r} has no class {name!r}; {suggest(name, tasks)}.")
     if not inspect.isclass(found) or not issubclass(found, Task):
-        raise TaskError(f"{module.__name__}:{name} is not a subclass of grapevine.training.task.Task.")
+        raise TaskError(f"{module.__name__}:{name} is not a subclass of grapevine.Task.")
     return found
 
 
