@@ -1,7 +1,8 @@
-"""Grapevine: peer-to-peer data-parallel training for PyTorch on unlike and unreliable machines.
+"""Grapevine: fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines.
 
-`grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
-shard of a batch that the loop makes itself, and `grapevine.clock` a time that is the same on all peers (grapevine/script/cluster.py).
+`join` connects a training loop to a cluster. It returns a `Cluster` or raises `ClusterError`. `part` shards a batch that does not come
+from a DataLoader, and `clock` returns the same time on all peers. `Task` describes a model for Grapevine's own training loop.
+See docs/reference/api.md.
 """
 
 from __future__ import annotations

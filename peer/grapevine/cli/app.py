@@ -1,4 +1,4 @@
-"""Declare the commands of `grapevine`, and convert errors to one sentence and an exit code. A command imports its module only when it runs,
+"""Declare the commands of `grapevine`, and convert errors to a message and an exit code. A command imports its module only when it runs,
 so that `grapevine --help` does not load torch."""
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ log = logging.getLogger("grapevine.run")
 
 
 def main() -> None:
-    """Run the command that the user typed. An expected error ends it with one sentence on standard error and a documented exit code."""
+    """Run the command that the user typed. An expected error ends it with a one-line message on standard error and a documented exit code."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # see grapevine/__main__.py
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # Without this, the garbage collector visits all objects of torch when the interpreter ends. That takes almost a second.

@@ -28,16 +28,19 @@ from grapevine.training.task import TaskError, build_model, load_task
 
 #: The largest training state (model, optimizer and so on) that is accepted from a running peer, in bytes.
 MAX_STATE_BYTES = 1 << 38
-#: `grapevine export` gives up when a running peer has sent no data for so many seconds. The limit is high, because a peer sends its state
+#: `grapevine export` gives up when a running peer has sent no data for this many seconds. The limit is high, because a peer sends its state
 #: only at the end of its round.
 SILENCE_SECONDS = 600.0
 
 
 class Mean:
-    """Computes the mean of the models of several peers. Only the mean and one model are in memory at the same time. task: the name of a
-    task whose code the user allows to run here (--task).
+    """Averages the models of several peers. Only the running mean and one model are in memory at a time.
 
-    If the peers share their batches, the result is the newest model, because the others belong to peers that rest or are late."""
+    With `shared-batch`, the result is the newest model instead, because older ones belong to idle or lagging peers.
+
+    Args:
+        task: The task whose code the user allows to run on this host (--task).
+    """
 
     def __init__(self, task: str | None) -> None:
         self._allowed = task
@@ -52,7 +55,7 @@ class Mean:
             self.first = snapshot
         elif snapshot.fingerprint != self.first.fingerprint:
             raise ConfigError(f"export: peers {self.first.peer} and {snapshot.peer} have different models")
-        elif "sums" in snapshot.optimizer:  # scripts with one model, of which a busy one has saved an older state
+        elif "sums" in snapshot.optimizer:  # the peers all-reduce gradients, so their snapshots differ only in age
             self.first = max(self.first, snapshot, key=lambda each: each.position)
         elif _shares_batches(snapshot):
             self.first = max(self.first, snapshot, key=lambda each: each.round)
@@ -115,7 +118,7 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
     """Write the mean of the models in the checkpoints of a run to a file. Raise ConfigError and Fatal.
 
     It uses the newest round of which all peers have a checkpoint. If there is none, it leaves out the peers whose checkpoints are too
-    old. If the peers share their batches, it uses only the newest checkpoint."""
+    old. With `shared-batch`, it uses only the newest checkpoint."""
     mean, reporter = Mean(task), Reporter(console)
     if of_script := checkpoints_in(folders):
         write_weights(newest_state(of_script, reporter), path, reporter)

@@ -1,4 +1,4 @@
-"""`grapevine export` for a script: save its trained weights, from a checkpoint or from a running machine."""
+"""`grapevine export` for a script: save its trained weights, from a checkpoint or from a running peer."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def write_weights(packed: bytes, path: Path, reporter: Reporter) -> None:
 
 
 def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -> None:
-    """Write the model of a script with gossip to a file. mean: a snapshot with the mean of so many peers. Raises ConfigError and Fatal."""
+    """Write the model of a gossip script, given as the mean of `num_peers` snapshots, to a file. Raises ConfigError and Fatal."""
     weights = {}
     try:
         places = json.loads(mean.optimizer["names"])

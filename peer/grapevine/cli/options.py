@@ -77,8 +77,12 @@ PANELS = _panels()
 
 
 def with_options(names: Collection[str], **always: object) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator for the function `f(config, ...)` of a command. The command then accepts the options `names` and --config FILE,
-    and `f` gets their values in `config`. always: values of options that the user can't set."""
+    """Return a decorator that adds config options and --config FILE to a command `f(config, ...)`, which gets their values in `config`.
+
+    Args:
+        names: The options that the command accepts.
+        **always: Fixed values for options that the user can't set.
+    """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "config"]
@@ -162,7 +166,7 @@ def all_but(*names: str) -> list[str]:
     return [name for name in OPTIONS if name not in names]
 
 
-#: The options of `grapevine join`. The new machine gets all other options from the cluster.
+#: The options of `grapevine join`. The new peer gets all other options from the cluster.
 JOIN_OPTIONS = [name for name in OPTIONS if name in MACHINE_OPTIONS - {"peer", "addresses", "min_peers", "resume"}]
 
 
@@ -177,8 +181,7 @@ class Commands(TyperGroup):
 
 
 class JoinCommand(TyperCommand):
-    """The command `grapevine join`. If the user sets an option that must be the same on all machines, the error says why that is
-    impossible."""
+    """The command `grapevine join`. It rejects cluster-wide options with an explanation, instead of reporting them as unknown."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         of_run = {flag(name) for name in OPTIONS} - {option for parameter in self.params for option in parameter.opts}
@@ -189,8 +192,7 @@ class JoinCommand(TyperCommand):
 
 
 def check_allowed(task: str, allowed: str | None) -> None:
-    """Raise ConfigError if a task is not built in, and the user has not allowed its code to run on this machine. allowed: the name of the
-    allowed task."""
+    """Raise ConfigError unless the user allowed this task's code with --task (`allowed`). Built-in tasks need no permission."""
     if task != allowed and (":" in task or allowed is not None):
         raise ConfigError(f"the run has the task {task}; if its code may run here, add --task {shlex.quote(task)}")
 

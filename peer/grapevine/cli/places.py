@@ -1,4 +1,4 @@
-"""`grapevine run` on hosts that ssh reaches, and in the tasks of a Slurm job: the options of these places, and their checks."""
+"""Options, checks and launching of `grapevine run` through ssh and under Slurm."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ OF_LAUNCHER: Final = ("checkpoint", "secret_file", "peers")
 
 
 def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -> None:
-    """Raise ConfigError if an option has no meaning in this place. given: the parameters of `run`."""
+    """Raise ConfigError if one of the `given` options does not apply to the launch mode: local, --join, ssh or Slurm."""
     if given["hosts"] is not None and given["hostfile"] is not None:
         raise ConfigError("--hostfile: use either this option or --hosts")
     if has_hosts and given["join"]:
@@ -141,12 +141,12 @@ def key_paths(options: ScriptOptions) -> tuple[Path | None, Path | None]:
 
 
 def short_seconds(options: ScriptOptions) -> float:
-    """Return the duration below which the processes of one machine do not share a step."""
+    """Return the step time below which the peers on one host do not shard a step."""
     return 0.0 if "min_peers" in options.given or options.is_gossip else MIN_SHARED_SECONDS
 
 
 def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str]) -> int:
-    """Return the exit code. words: the script and its arguments. Raise ConfigError."""
+    """Run the script and its arguments (`words`) on the hosts through ssh, and return the exit code. Raise ConfigError."""
     given = context.params
     hosts = read_hostfile(Path(given["hostfile"])) if given["hosts"] is None else parse_hosts(given["hosts"])
     if options.given.get("trusted_network") and len(hosts) < 2:
@@ -185,7 +185,7 @@ def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str
 
 
 def passed_on(given: Mapping[str, object]) -> Iterator[str]:
-    """Yield the words for `grapevine run` on each host. given: the options of the command line and of the config file."""
+    """Yield the command-line arguments that forward the `given` options to `grapevine run` on each host."""
     for name, value in given.items():
         if name == "mix_gradients" and not value:  # every other switch is off by default
             yield "--no-mix-gradients"
@@ -213,17 +213,17 @@ def take_gpus(step: slurm.Step, local: int | None) -> int | None:
 
 
 def run_task(context: typer.Context, options: ScriptOptions, words: list[str], step: slurm.Step, num_loops: int) -> int:
-    """Return the exit code of a task of a Slurm job. Raise ConfigError."""
+    """Run the script in one task of a Slurm job, and return the exit code. Raise ConfigError."""
     given, total = context.params, step.num_tasks * num_loops
     if total > SLOTS and not options.is_gossip:
         raise ConfigError(f"a cluster has at most {SLOTS} processes, not {total}; start fewer tasks")
     port = given["port"] or step.port
-    # Other nodes may have fewer GPUs. Only a script that splits its loader needs all processes from its first step on.
+    # Other nodes may have fewer GPUs. Only loader sharding needs all processes from its first step on.
     expected = total if options.splits_loader else step.num_tasks
     request = with_checkpoints(options.request(step.addresses(port), num_loops=num_loops, total=expected), words)
     has_keys = find_keyring(*key_paths(options), os.environ)
-    secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
-    # A task does not know how many processes the others have, so the tasks take their numbers in turn.
+    secret_file = slurm.create_step_secret(step)  # its removal signals to the other tasks that the first task ended
+    # A task does not know how many processes the others have, so peer ids are assigned round-robin.
     os.environ.update({CLUSTER: f"{step.nodes[0]}:{port}", FIRST: f"{step.task}:{step.num_tasks}"})
     request = request._replace(short_seconds=short_seconds(options)).with_options(
         secret_file=request.secret_file if has_keys else str(secret_file),

@@ -16,7 +16,7 @@ from grapevine.launch.slurm import find_step
 from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS, from_file
 from grapevine.system.exit_codes import ConfigError
 
-#: Each of these options selects the machines.
+#: Each of these options selects the hosts.
 PLACES: Final = ("hosts", "hostfile", "join")
 
 
@@ -40,7 +40,7 @@ def launcher_options(context: typer.Context, file: Path) -> dict[str, Any]:
 
 
 def _words(option: Any, values: dict[str, object]) -> Iterator[str]:
-    """Yield the words that give an option its value from the file. Raise BadParameter."""
+    """Yield the command-line arguments that set an option to its value from the file. Raise BadParameter."""
     value = values[option.name]
     if option.is_flag:
         if not isinstance(value, bool):

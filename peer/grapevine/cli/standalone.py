@@ -1,4 +1,4 @@
-"""`grapevine peer`: run one peer of a cluster on this machine. The peer ends by itself, and writes its own report and model."""
+"""`grapevine peer`: run one peer of a cluster on this host. The peer ends by itself, and writes its own report and model."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def _has_ended(slot: Slot) -> bool:
 
 
 def _note_end(slot: Slot) -> None:
-    """Store a note in the folder with the checkpoints: the run has reached its limits. So a peer that is started again ends at once."""
+    """Record in the checkpoint folder that the run reached its limits, so that a restarted peer exits at once."""
     if slot.config.checkpoint is not None:
         with suppress(OSError):  # without this note, a peer that starts again waits for the others until its time-out
             record_end(slot.config.checkpoint, slot.number, _limits(slot.config))

@@ -34,7 +34,7 @@ from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
 from grapevine.transport.records import decode_link
 
-#: The command ends when no peer has answered for so many seconds.
+#: The command ends when no peer has answered for this many seconds.
 SILENT_SECONDS = 10.0
 #: The width of a table that is written to a file or a pipe.
 PLAIN_WIDTH = 140
@@ -115,7 +115,7 @@ def _header(crawl: Crawl) -> Text:
 
 
 def _about_scripts(crawl: Crawl) -> Iterator[Text]:
-    """Yield lines with the progress, the gain and the problems of a script's run."""
+    """Yield lines with the progress, the speedup and the problems of a script's run."""
     if (script := script_of_run(crawl.answering)) is None:
         return
     if script.counter:
@@ -158,7 +158,7 @@ def _totals(crawl: Crawl) -> Text:
             row.status.round for row in crawl.rows.values() if row.answers and row.is_parameter_server and row.status
         ]
         rounds = of_server or rounds  # only the rounds of the parameter server are steps of the model
-        if crawl.first.task == SCRIPT:  # the table shows who is behind
+        if crawl.first.task == SCRIPT:  # the table shows which peers lag
             rounds = [max(rounds)]
         between = str(rounds[0]) if len(set(rounds)) == 1 else f"{min(rounds)} to {max(rounds)}"
         text.append(f"{max(status.seconds for status in answering):.1f} s  ", style="bold")
@@ -171,5 +171,5 @@ def _totals(crawl: Crawl) -> Text:
 
 
 def _num_peers(crawl: Crawl) -> int:
-    """Return the planned number of peers. Any number of machines can join a run of scripts, so there it is the number of found ones."""
+    """Return the configured number of peers. A cluster of scripts is elastic, so for it return the number of discovered peers."""
     return len(crawl.rows) if crawl.first.task == SCRIPT else crawl.first.num_peers

@@ -1,5 +1,7 @@
-"""A script as a part of a cluster. It shares the calls of its model (shared_calls/), splits its loader (shared_batches/), or uses gossip
-(gossip/)."""
+"""Connects a script to its cluster, and activates one of the three engines.
+
+They are forward-pass sharding (shared_calls/, the default), loader sharding (shared_batches/) and gossip (gossip/).
+"""
 
 from __future__ import annotations
 
@@ -62,7 +64,7 @@ T = TypeVar("T")
 RANDOM: Final = 1 << 32
 #: The key of the `Fact` that identifies a run with checkpoints.
 RUN_ID: Final = 1 << 33
-#: The daemon's messages about other machines are read after each pause.
+#: The daemon's notices about other peers are polled at this interval.
 NEWS_SECONDS: Final = 0.2
 #: How long a peer that has joined waits at most for the first status of another one.
 STATUS_SECONDS: Final = 2.0
@@ -71,30 +73,75 @@ _active: Cluster | None = None
 
 
 def part(batch: T) -> T:
-    """Return this machine's part of a batch that the loop makes itself. The first call selects `--split loader`.
+    """Return this peer's shard of a batch, for loader sharding or gossip in a loop without a DataLoader.
 
-    batch: a tensor, an array or a list with one element for each sample, or a tuple or dict of them. Outside a cluster, the result is the
-    whole batch."""
+    Every peer must pass the same global batch. The default engine does not need this function: the first call switches from it to loader
+    sharding (`--split loader`). Shard sizes can differ between peers and between steps.
+
+    Args:
+        batch: A tensor, an array or a list with one element per sample, or a tuple or dict of them.
+
+    Returns:
+        The shard, with the same structure as `batch`. The batch is returned unchanged outside a cluster, under `torch.no_grad()`, in the
+        first steps, and if a DataLoader already sharded it.
+
+    Raises:
+        ClusterError: If the run uses `--trusted-network`, or uses `--checkpoint` with the default engine.
+
+    Example:
+        ```python
+        with grapevine.join(model, optimizer, "127.0.0.1:7000", split="loader"):
+            for _ in range(20):
+                inputs, targets = grapevine.part((x, y))
+                optimizer.zero_grad()
+                torch.nn.functional.mse_loss(model(inputs), targets).backward()
+                optimizer.step()
+        ```
+    """
     if _active is not None:
         _active.split_loader()
     return batches.take_part(batch)
 
 
 def clock() -> float:
-    """Return the seconds since the epoch, like `time.time()`. All peers get the same value at the same point of the script.
+    """Return a time that is the same on all peers at the same point of the script.
 
-    Use it for decisions by elapsed time, such as a learning rate. Outside a cluster, with `--split loader` and with gossip, it returns the
-    time of this host. After a resume, the values of different hosts can differ by a constant, so compare only differences."""
+    Use it for decisions that depend on elapsed time, such as a time limit or a learning-rate schedule. Outside a cluster, with
+    `--split loader` and with gossip, it returns the time of this host. After a resume, the values of different hosts can differ by a
+    constant, so use only differences.
+
+    Returns:
+        Seconds since the epoch, like `time.time()`.
+
+    Example:
+        ```python
+        start = grapevine.clock()
+        for _ in range(20):
+            ...  # one training step
+            if grapevine.clock() - start > 3600:
+                break  # all peers stop after the same step
+        ```
+    """
     return time.time() if _active is None else _active.clock.read(sys._getframe(1))
 
 
 class Cluster:
-    """The connection of a training loop to its cluster. If it is lost, the loop continues alone.
+    """A training loop's connection to its cluster. `grapevine.join` returns it; do not construct it yourself.
 
-    variable: where the daemon is. number: that of this script among those of the daemon. models, optimizers: those of `grapevine.join`.
-    Without optimizers, the whole process is the script. folder: one for all scripts of the daemon.
-    num_cores: how many threads this process may use while all others of the daemon rest; 0: their number stays.
-    on_first_step: called when the training begins. Raises ClusterError."""
+    It is a context manager that calls `close` on exit. If the connection is lost, the loop continues alone.
+
+    Example:
+        ```python
+        with grapevine.join(model, optimizer, "127.0.0.1:7000") as cluster:
+            for _ in range(20):
+                optimizer.zero_grad()
+                loss = torch.nn.functional.mse_loss(model(x), y)
+                loss.backward()
+                optimizer.step()
+                cluster.step(samples=len(x), loss=loss.item())
+            print(f"peer {cluster.peer}: {cluster.steps} steps, speedup {cluster.gain:.1f}")
+        ```
+    """
 
     def __init__(
         self,
@@ -105,13 +152,26 @@ class Cluster:
         folder: Path | None = None,
         models: Sequence[torch.nn.Module] = (),
     ) -> None:
+        """Connect to the daemon. Nothing is patched until `activate`.
+
+        Args:
+            variable: The daemon's address and key, or the result of `lend`.
+            number: The local rank of this script among the scripts of the daemon.
+            request: The options of the run.
+            optimizers: The optimizers passed to `grapevine.join`. None under `grapevine run`, which covers the whole process.
+            folder: A temporary folder that all scripts of the daemon share.
+            models: The models passed to `grapevine.join`.
+
+        Raises:
+            ClusterError: If the daemon is unreachable.
+        """
         self._scope = None if optimizers is None else JoinScope(models, optimizers)
-        self.num_cores = 0
+        self.num_cores = 0  # the thread count while all other local peers are idle; 0 leaves it unchanged
         self.is_alone = False  # because of an unsupported device
-        self.began_at = time.monotonic()  # of the command
-        self.start_seconds = 0.0  # the part of its start that the script would not have alone
-        self._total: list[str] | None = None  # the sentence about the whole command, after `close`
-        self.on_first_step: Callable[[], object] = lambda: None
+        self.began_at = time.monotonic()  # when the command started
+        self.start_seconds = 0.0  # the startup time that Grapevine adds
+        self._total: list[str] | None = None  # the message about the whole command, after `close`
+        self.on_first_step: Callable[[], object] = lambda: None  # called when training begins
         self._request, self._number, self._optimizers = request, number, optimizers
         self._folder = folder
         self._daemon = DaemonConnection(connect(variable, number), variable)
@@ -129,11 +189,11 @@ class Cluster:
         self._temporary = folder
         self._sources = Sources(request.words) if request.words and not number else None
         self._patches, self._sharing = ExitStack(), ExitStack()
-        self._builds_same_models = False  # on all machines, so that frozen weights need no copy
+        self._builds_same_models = False  # on all peers, so that frozen weights need no copy
         self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
 
     def activate(self) -> None:
-        """Take part from now on."""
+        """Install the hooks and patches of the selected engine."""
         global _active
         request, _active = self._request, self
         if device := unsupported_device(each for one in self._optimizers or () for each in parameters_of(one)):
@@ -161,7 +221,7 @@ class Cluster:
         if request.seed is None and (request.is_gossip or (request.splits_loader and request.checkpoint is not None)):
             self._patches.enter_context(sorted_order())
         elif not request.is_gossip and (request.seed is None or request.checkpoint is not None):
-            self._patches.enter_context(common_order(self._agree))  # other machines can have other file systems
+            self._patches.enter_context(common_order(self._agree))  # other hosts can have other file systems
         if request.is_gossip:
             self._split = loop = GossipLoop(self._daemon, request, seed, self._before_first_step)
             loop.activate(self._optimizers)
@@ -227,7 +287,7 @@ class Cluster:
         return ScriptProgress(exchanges.position[0], is_exact, exchanges.link.is_open, exchanges.gain.steps)
 
     def split_loader(self) -> None:
-        """Divide the batches from now on, and no longer the calls."""
+        """Switch from forward-pass sharding to loader sharding."""
         if self._split is not None:
             return
         if self._request.checkpoint is not None and not self._request.splits_loader:
@@ -264,7 +324,7 @@ class Cluster:
         if self._builds_same_models:
             record_constants()
 
-    # shared calls
+    # the default engine
 
     def _connect(self) -> Exchanges:
         if self._exchanges is None:
@@ -285,14 +345,14 @@ class Cluster:
         return self._exchanges
 
     def _agree(self, key: int, value: bytes) -> bytes:
-        """Return the value that the first machine has had for this key."""
+        """Propose a value for this key, and return the first value that any peer proposed."""
         exchanges = self._connect()
         if os.getpid() != self._pid or not exchanges.is_outside():
             return value
         return exchanges.propose(key, value, has_position=self.has_trained and self._split is None)
 
     def _agree_on_time(self, key: int, value: bytes) -> bytes:
-        """Like `_agree`. A peer that has just joined first waits for the status of another one, or else it would decide alone."""
+        """Agree on a clock reading. A peer that just joined first waits for another peer's status, or else it would decide alone."""
         exchanges, deadline = self._connect(), time.monotonic() + STATUS_SECONDS
         while not (self._has_met or self.has_trained) and self.num_others and time.monotonic() < deadline:
             exchanges.ask("", ())
@@ -338,7 +398,7 @@ class Cluster:
             self._files.begin()
 
     def _is_wrong(self) -> bool:
-        """Return whether a file would get wrong weights now."""
+        """Return whether the weights are stale, so that the script must not save them now."""
         if not self._hooks.is_connected:
             return False
         exchanges, _, forward = self._hooks.parts
@@ -374,11 +434,11 @@ class Cluster:
 
     @property
     def is_used(self) -> bool:
-        """Whether the script has called a model or made a step, so that no other process can continue in its place."""
+        """Whether the script ran a forward pass or an optimizer step. After that, no other process can take over its connection."""
         return self._hooks.is_connected or self.has_trained
 
     def lend(self) -> tuple[str, list[int]]:
-        """As `DaemonConnection.lend`."""
+        """Return the address with which a child process takes over the daemon connections, and the descriptors that it must inherit."""
         return self._daemon.lend(self._connection, joins=not self._request.is_gossip)
 
     def blame(self, error: BaseException) -> BaseException:
@@ -392,8 +452,15 @@ class Cluster:
     # for the user
 
     def step(self, samples: int = 1, loss: float | None = None) -> None:
-        """Report the last step of the optimizer. samples: the number of its samples; it only counts if a loop without a DataLoader splits
-        its batches. loss: their mean loss, which is only displayed."""
+        """Report the size and the loss of the last optimizer step. Calling this method is optional.
+
+        Args:
+            samples: The number of samples in the step. Only loader sharding and gossip use it, in a loop without a DataLoader.
+            loss: The mean loss of these samples. It is only displayed.
+
+        Raises:
+            ValueError: If `samples` is negative or not finite.
+        """
         if not 0 <= samples < float("inf"):
             raise ValueError(f"a step can't have {samples} samples")
         if self._split is not None:
@@ -403,21 +470,22 @@ class Cluster:
 
     @property
     def steps(self) -> int:
-        """How many steps the loop has made with the cluster."""
+        """The number of optimizer steps that the loop has taken with the cluster."""
         return self._split.steps if self._split is not None else self._connect().gain.steps
 
     @property
     def peer(self) -> int:
-        """The number of this machine in the cluster."""
+        """The id of this peer, similar to a rank in DDP. Any peer can leave, so a cluster does not always have a peer 0."""
         return 0 if self.is_alone else self._daemon.join().peer
 
     @property
     def is_connected(self) -> bool:
+        """Whether the loop is still connected to its Grapevine daemon. This can be true without any other peer."""
         return self._daemon.is_open and (self._split is not None or self._connect().link.is_open)
 
     @property
     def num_others(self) -> int:
-        """How many other peers take part now."""
+        """The number of other peers that are currently connected."""
         return self._daemon.num_others
 
     @property
@@ -426,27 +494,31 @@ class Cluster:
 
     @property
     def gain(self) -> float:
-        """How many times as fast as the fastest machine alone the cluster is."""
+        """The estimated speedup of the cluster over its fastest peer training alone."""
         return self._split.gain if self._split is not None else self._connect().gain.gain
 
     def load_cluster_model(self) -> None:
-        """With gossip, wait for the other loops, and load the mean of all models. Otherwise the loop always has the model of all."""
+        """With gossip, wait for the other peers to finish, and load the average of all models. With other engines, do nothing."""
         if isinstance(self._split, GossipLoop):
             self._split.end_loop()
 
-    # the end
+    # shutdown
 
     @property
     def is_first_part(self) -> bool:
-        """Whether the script has just got a part of a batch for the first time."""
+        """Whether the script just received its first shard of a batch."""
         return self._split is not None and self._split.batches.is_first_part
 
     def has_run_out(self, error: BaseException | None) -> bool:
-        """Return whether a loop that splits its loader has failed only because the training is complete."""
+        """Return whether a loop with a sharded loader failed only because training is complete and no batches are left."""
         return self._split is not None and self._split.has_run_out(error)
 
     def summary(self) -> list[str]:
-        """Return sentences about the steps, the gain and the loss. There are none if the script has made no step."""
+        """Describe the run so far.
+
+        Returns:
+            Human-readable lines about the steps, the speedup and the loss. The list is empty before the first step.
+        """
         total = self._describe_total(self._saved_seconds()) if self._total is None else self._total
         if self._split is not None:
             return [*self._split.summary(), *total]
@@ -465,22 +537,27 @@ class Cluster:
         return self._connect().gain.saved_seconds if self._hooks.has_trained else None
 
     def _describe_total(self, saved: float | None, end_seconds: float = 0.0) -> list[str]:
-        """Return the sentence about the speedup with the start and the end, if it is known."""
+        """Return the message about the speedup including startup and shutdown, if it is known."""
         if saved is None:
             return []
         what = "the whole command" if self._optimizers is None else "the whole `with` block"
         return [total_sentence(what, time.monotonic() - self.began_at, saved - self.start_seconds - end_seconds)]
 
     def _failure(self) -> ClusterError | None:
-        """Return why a loop that ends now lacks the result of the training."""
+        """Return the error to raise if the loop would end now without the trained weights."""
         if self._split is not None:
             return self._split.failure if isinstance(self._split, GossipLoop) or not self._number else None
         return self._hooks.parts[2].failure if self._hooks.is_connected and not self._number else None
 
     def close(self, *, is_complete: bool = True) -> None:
-        """Leave the cluster. The other machines go on. Further calls have no effect. is_complete: whether the loop has ended normally.
-        Then this waits until machines that fast-forward have what they need. Raises ClusterError if such a loop lacks the result of
-        the training."""
+        """Leave the cluster and remove Grapevine's hooks. The other peers continue. A second call has no effect.
+
+        Args:
+            is_complete: Whether the loop finished normally. If so, wait until peers that are still catching up have the state they need.
+
+        Raises:
+            ClusterError: If the loop finished normally, but this peer does not have the trained weights.
+        """
         global _active
         if os.getpid() != self._pid or _active is not self:
             return
@@ -489,7 +566,7 @@ class Cluster:
         if isinstance(self._split, GossipLoop):
             self._split.close(is_complete=is_complete)
             failure = self._failure()
-        elif self._split is not None:  # resting machines must not take the model of a stopped script for the final one
+        elif self._split is not None:  # idle peers must not mistake the model of a stopped script for the final one
             self._split.close(is_complete=is_complete and not stop_signals.received)
             failure = self._failure()
             must_restart = self._split.catch_up.follows_peer and not self._number and not stop_signals.received

@@ -1,4 +1,4 @@
-"""The connection of a training loop to its daemon. It tells the user what the daemon reports about the cluster."""
+"""The connection between a training loop and its daemon. It also prints the daemon's notices, such as membership changes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.script.state.weights import exported
 from grapevine.system.own_process import print_notice
 
-#: If no machine has answered after this many seconds, a line informs the user.
+#: Grapevine prints a notice if no peer answers within this many seconds.
 SILENT_SECONDS: Final = 30.0
 LENT: Final = "lent "
 DEPARTURES: Final = {"": "", "ended": "a peer has left; ", "lost": "a peer is lost; "}
@@ -41,8 +41,23 @@ ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-pre
 
 
 class ClusterError(Exception):
-    """The training loop can't join the cluster, or can't stay in it. sentence: the reason. code: the exit code with which a program ends
-    that can't continue without the cluster."""
+    """Raised when a training loop can't join its cluster, or can't stay in it.
+
+    Args:
+        sentence: The error message, which `str(error)` returns.
+        code: The value of the attribute `code`.
+
+    Attributes:
+        code: The exit code for a program that can't continue without the cluster. See docs/reference/exit-codes.md.
+
+    Example:
+        ```python
+        try:
+            grapevine.join(model, optimizer, "127.0.0.1:7000", preset="moon")
+        except grapevine.ClusterError as error:
+            print(f"can't join (exit code {error.code}): {error}")
+        ```
+    """
 
     def __init__(self, sentence: str, code: int = 1) -> None:
         super().__init__(sentence)
@@ -50,10 +65,19 @@ class ClusterError(Exception):
 
 
 class DaemonConnection:
-    """The first method that needs the daemon waits until it has joined the cluster, and raises ClusterError if it can't.
+    """Exchanges control messages with the daemon of this training loop.
 
-    on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails.
-    must_export: whether the daemon waits for `export`. variable: as in `connect`."""
+    The first method that needs the cluster waits until the daemon has joined it, and raises ClusterError if that fails.
+
+    Args:
+        connection: The open connection to the daemon.
+        variable: The daemon's address and key, or the result of `lend`.
+
+    Attributes:
+        on_lost: Called with the reason if the daemon exits.
+        can_go_on: Whether the loop continues alone if the daemon fails.
+        must_export: Whether the daemon is waiting for a call of `export`.
+    """
 
     def __init__(self, connection: Connection, variable: str = "") -> None:
         self.is_open, self.can_go_on, self.num_others = True, False, 0
@@ -62,9 +86,9 @@ class DaemonConnection:
         self.on_lost: Callable[[str], object] = lambda reason: None
         self.on_frozen: Callable[[Frozen], object] = lambda message: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
-        self.cure = FOR_LARGE  # for a slow link
+        self.cure = FOR_LARGE  # the fix to suggest for a slow link
         self._has_rested = self._has_rounded = False
-        self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
+        self._is_far_behind = False  # this peer is idle because of a slow link, and has received no state since
         self._joined: Joined | ClusterError | None = None
         if variable.startswith(LENT) and (joined := json.loads(variable.removeprefix(LENT))[1]):
             self._joined = Joined(*joined)
@@ -121,7 +145,11 @@ class DaemonConnection:
         self._connection.close()
 
     def finish(self, save: Callable[[], object]) -> Left:
-        """End the training of all machines. save: sends the final state, which others may need."""
+        """Report that training is complete, and wait until the daemon leaves the cluster.
+
+        Args:
+            save: Sends the final state. It is called if other peers need that state.
+        """
         if self._joined is None:  # the loop has made no step
             return Left()
         self.send(Finish())
@@ -159,7 +187,7 @@ class DaemonConnection:
         self.send(state._replace(path="" if packed is None else _write(packed, "no checkpoint")))
 
     def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
-        """Send the state of the optimizers after so many steps, for a snapshot of a gossip algorithm."""
+        """Send the state of the optimizers after this many steps, for a snapshot of a gossip algorithm."""
         self.send(Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
 
     def send_frozen(self, request: Frozen, packed: Tensor) -> None:
@@ -179,7 +207,7 @@ class DaemonConnection:
             self.receive(waits=False)
 
     def receive(self, *, waits: bool = True) -> Message | None:
-        """Return the next message that is not only information. Return None if the connection is lost. Raises ClusterError."""
+        """Handle notices, and return the next other message. Return None if the connection is lost. Raises ClusterError."""
         while self.is_open and (waits or self.has_message(0)):
             try:
                 message = receive(self._connection)
@@ -227,7 +255,7 @@ class DaemonConnection:
 
 
 def _write(packed: Tensor, consequence: str) -> str:
-    """Return the name of a new file with a state; empty if that fails, because this machine must go on."""
+    """Write a packed state to a new file, and return its path. On failure, print a warning and return "", so that training continues."""
     path = None
     try:
         path = make_file(packed.numel())
@@ -245,8 +273,15 @@ def _peers(num_others: int) -> str:
 
 
 def connect(variable: str, number: int) -> Connection:
-    """Connect to the daemon of this loop. variable: of its listener, or from `DaemonConnection.lend`. number: the number of the loop.
-    Raises ClusterError."""
+    """Connect to the daemon of this loop.
+
+    Args:
+        variable: `HOST:PORT:KEY` of the daemon's listener, or the result of `DaemonConnection.lend`.
+        number: The local rank of the loop, plus `FOR_CALLS` for the connection of the default engine.
+
+    Raises:
+        ClusterError: If the daemon is unreachable.
+    """
     if variable.startswith(LENT):
         descriptor = json.loads(variable.removeprefix(LENT))[0][number >= FOR_CALLS]
         os.set_inheritable(descriptor, False)

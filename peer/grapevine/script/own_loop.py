@@ -1,10 +1,4 @@
-"""`grapevine.join`: connect a training loop that you can change to a cluster.
-
-with grapevine.join(model, optimizer, "10.0.0.1:7000"):
-    for x, y in loader:
-        ...                              # the usual step
-torch.save(model.state_dict(), "model.pt")
-"""
+"""`grapevine.join`: start a daemon for one training loop of a program, and connect the loop to a cluster."""
 
 from __future__ import annotations
 
@@ -102,17 +96,54 @@ def join(
     config: str | Path | None = None,
     **options: Any,
 ) -> Cluster:
-    """Connect your training loop to a cluster. Use the result in a `with` statement.
+    """Connect a training loop to a cluster, for data-parallel training with the same loop on other peers.
 
-    model: the modules that all peers have in common. Other models in the process are neither sent nor overwritten, unless the block
-    trains them or they are copies of these, such as an EMA (docs/reference/limits.md).
+    Use the result in a `with` statement around the loop. By default, Grapevine shards each forward pass and all-reduces the gradients,
+    so the loop needs no DDP wrapper and no `DistributedSampler`. Peers can join and fail during training. A script that you start with
+    `grapevine run` does not need this function.
 
-    address: HOST:PORT of one machine of the cluster, or of several. The machine with the first address starts the cluster with its own
-    model. All others load this model when they join. The machines need a common secret (docs/guides/several-machines.md), unless all
-    processes run on one machine.
+    Args:
+        model: The module or modules that all peers have in common, including frozen ones. Other models in the process are neither sent
+            nor overwritten, unless the block trains them or they are copies of these, such as an EMA.
+        optimizer: The optimizer or optimizers of the loop.
+        address: `HOST:PORT` of one or several peers. The peer at the first address starts the cluster with its own weights. The other
+            peers load the cluster's weights when they join.
+        min_peers: Start training when this many peers are connected. The default engine waits at most two minutes.
+        secret_file: File with the secret of the cluster, from `grapevine secret`. Peers on different hosts need a secret or certificates.
+        certificates: Folder with `ca.crt`, `tls.crt` and `tls.key`, which replace the secret.
+        metrics_port: Port of the web page and of `/metrics`. The default is any free port; -1 disables both.
+        preset: Network timeouts: `"local"`, `"lan"` or `"wan"`. The default is `"local"` for loopback addresses, else `"lan"`.
+        listen: Local `HOST:PORT` to bind, if a router or a container maps the public address to it.
+        whole_batches: Give each peer a full batch, as DDP does, instead of a shard.
+        local_steps: For slow links: the number of optimizer steps between two synchronizations.
+        config: TOML file with options. Keyword arguments take precedence over it.
+        **options: Other options of `grapevine run` by their Python names, except those that start processes. For example,
+            `algorithm="dpsgd", peers=4` selects gossip. See docs/reference/options.md.
 
-    config: a file with options. All other keywords are the options of `grapevine run` (docs/reference/options.md), by their Python names.
-    For instance, `min_peers=2` waits for a second machine, and `algorithm="dpsgd", peers=4` selects gossip. Raises ClusterError."""
+    Returns:
+        The active `Cluster`. At the end of the `with` block, the peer leaves the cluster and prints a summary.
+
+    Raises:
+        ClusterError: If an argument is invalid, the optimizer has no trainable parameter, or the peer can't join the cluster.
+
+    Example:
+        ```python
+        import torch
+        import grapevine
+
+        torch.manual_seed(0)
+        x, y = torch.randn(64, 8), torch.randn(64, 1)
+        model = torch.nn.Linear(8, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+        with grapevine.join(model, optimizer, "127.0.0.1:7000"):
+            for _ in range(20):
+                optimizer.zero_grad()
+                torch.nn.functional.mse_loss(model(x), y).backward()
+                optimizer.step()
+        torch.save(model.state_dict(), "model.pt")
+        ```
+    """
     began_at = time.monotonic()
     models = _as_models(model)
     options.update(min_peers=min_peers, secret_file=secret_file, certificates=certificates, metrics_port=metrics_port)

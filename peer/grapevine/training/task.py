@@ -55,15 +55,19 @@ class TaskError(ValueError):
 
 
 class Batch(NamedTuple):
-    """A batch of samples. arguments: the inputs, with which the model is called: a tuple by position, or a mapping by name. targets: the
-    second argument of the loss function."""
+    """A batch of samples.
+
+    Attributes:
+        arguments: The inputs of the model: a tuple of positional arguments, or a mapping of keyword arguments.
+        targets: The second argument of the loss function.
+    """
 
     arguments: tuple[Any, ...] | Mapping[str, Any]
     targets: Any
 
     @classmethod
     def of(cls, collated: Any) -> Batch:
-        """Divide a batch into the inputs of the model and the targets.
+        """Split a batch into the inputs of the model and the targets.
 
         collated: the samples of a data set, combined by a collate function. It has one of these forms: (input, ..., target), a dict of the
         model's arguments, or an input that is also the target."""
@@ -91,62 +95,109 @@ def _moved(value: Any, device: torch.device) -> Any:
 
 
 class Task(ABC):
-    """One training problem. Subclass it, implement the four abstract methods, and override others if necessary.
+    """Base class for a training problem (model, data and loss) that Grapevine trains with its own loop.
 
-    Every peer creates the object without arguments. It must describe the same problem on all of them.
+    The commands `up`, `peer`, `simulate` and `compare` load a subclass with `--task module:Class`. Implement the four abstract methods,
+    and override others if necessary. Every peer calls the constructor without arguments, and must get the same problem.
+
+    Attributes:
+        name: The name of the task in logs and metrics. The default is the name of the class.
+        defaults: Default values of options for this task, such as `lr`, `batch_size`, `chunks` (micro-batches per batch) and `optimizer`.
+        repeatable: Whether the gradient depends only on the samples and the parameters. Set it only if the task has no dropout, no random
+            augmentation and no state. Grapevine then saves the time for seeding generators, and a long simulation may use two processes.
+        loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `num_workers`, `prefetch_factor` and others that do
+            not select samples. With workers, the random numbers that a dataset draws depend on the number of workers.
+
+    Example:
+        Save this as `signs.py`, and run `grapevine up --task signs:Signs --peers 2 --max-rounds 100`.
+
+        ```python
+        import torch
+        import grapevine
+
+
+        def points(count, seed):
+            x = torch.randn(count, 2, generator=torch.Generator().manual_seed(seed))
+            return torch.utils.data.TensorDataset(x, (x.sum(dim=1) > 0).long())
+
+
+        class Signs(grapevine.Task):
+            def model(self):
+                return torch.nn.Linear(2, 2)
+
+            def train_data(self):
+                return points(2000, seed=1)
+
+            def test_data(self):
+                return points(500, seed=2)
+
+            def loss(self, outputs, targets):
+                return torch.nn.functional.cross_entropy(outputs, targets)
+        ```
     """
 
     name: str = ""
-    """The name of the task in logs and metrics. By default the name of the class."""
-
     defaults: ClassVar[Mapping[str, object]] = MappingProxyType({})
-    """Default values of options for this task: `lr`, `batch_size` (samples per peer and step), `chunks` (parts of a batch), `optimizer`."""
-
     repeatable: ClassVar[bool] = False
-    """Whether the gradient depends only on the samples and the parameters. Set this to True only if the task has no dropout, no random
-    augmentation and no state. Then the training is a little faster, because no random generators are seeded, and a long simulation may use
-    two processes."""
-
     loader: ClassVar[Mapping[str, Any]] = MappingProxyType({})
-    """Options of torch's `DataLoader` for the data sets: `collate_fn`, and for training also `num_workers`, `prefetch_factor` and others
-    that do not select samples. With workers, the random numbers that a data set draws depend on the number of workers."""
 
     @abstractmethod
     def model(self) -> nn.Module:
-        """Return a newly initialised float32 model. torch's generator is seeded before the call, so all peers start with equal models.
+        """Build the model. torch's generator is seeded before the call, so all peers start with the same weights.
 
         Peers average trainable parameters and persistent float buffers (BatchNorm statistics). Integer buffers and non-persistent buffers
         stay local. The model must change its buffers in place.
+
+        Returns:
+            A newly initialised float32 model.
         """
 
     @abstractmethod
     def train_data(self) -> Dataset[Any]:
-        """Return the whole training set. Each peer trains on its own part of it.
+        """Load the full training set. Grapevine shards it among the peers, except with `--partition own`.
 
-        A sample is one of these:
-        - (input, target)
-        - (input, ..., target), for a model with several inputs
-        - a dict of the model's arguments; the loss gets the same dict as targets
-        - an input that is also the target
-
-        A `TensorDataset` is read without a Python loop over its samples. An `IterableDataset` keeps its order, and each of N peers has
+        A `TensorDataset` is read without a Python loop over its samples. An `IterableDataset` keeps its order, and each of N peers gets
         every N-th sample.
+
+        Returns:
+            A dataset whose samples have one of these forms:
+
+            - `(input, target)`
+            - `(input, ..., target)`, for a model with several inputs
+            - a dict of the model's keyword arguments; `loss` gets the same dict as `targets`
+            - an input that is also the target
         """
 
     @abstractmethod
     def test_data(self) -> Dataset[Any]:
-        """Return the test set, with samples of the same kind. It is used for evaluation only."""
+        """Load the test set, which is used only for evaluation.
+
+        Returns:
+            A dataset whose samples have the same form as the training samples.
+        """
 
     @abstractmethod
     def loss(self, outputs: Any, targets: Any) -> Tensor:
-        """Return the MEAN of the loss over the samples, as a scalar tensor. outputs: what the model returns. targets: from the data set.
-        Both are usually [b, ...]."""
+        """Compute the loss of a batch.
+
+        Args:
+            outputs: The return value of the model, usually of shape `[batch, ...]`.
+            targets: The collated targets from the dataset.
+
+        Returns:
+            The mean (not the sum) of the loss over the samples, as a scalar tensor.
+        """
 
     def accuracy(self, outputs: Any, targets: Any) -> float | None:
-        """Return the fraction of samples for which the model predicts the right class. Return None if outputs and targets have another form
-        than this:
+        """Compute the top-1 accuracy of a batch.
 
-        outputs [b, classes]: the largest element is the prediction. targets [b]: the right classes, as integers."""
+        Args:
+            outputs: Class scores of shape `[batch, classes]`.
+            targets: Integer class labels of shape `[batch]`.
+
+        Returns:
+            The fraction of correct predictions, or None if the arguments have another form.
+        """
         if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
             return None
         if outputs.ndim != 2 or targets.ndim != 1 or targets.is_floating_point():
@@ -154,34 +205,59 @@ class Task(ABC):
         return (outputs.argmax(1) == targets).float().mean().item()
 
     def evaluate(self, model: nn.Module) -> Mapping[str, float]:
-        """Return additional metrics of a model by name, for instance {"BLEU": 31.2}. They are shown with loss and accuracy.
+        """Compute additional metrics, which are shown beside loss and accuracy.
 
-        The model is in evaluation mode, and no gradients are recorded."""
+        Args:
+            model: The model, in evaluation mode. Gradients are disabled.
+
+        Returns:
+            The metrics by name, such as `{"BLEU": 31.2}`. By default there are none.
+        """
         return {}
 
     def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> Optimizer:
-        """Return an optimizer for these parameters. params: the parameters by name. name: the value of --optimizer. lr: the learning rate.
+        """Build the optimizer. Override this method for parameter groups or other settings.
 
-        Override this method for parameter groups or other settings. The learning rate of every group is multiplied by
-        `learning_rate_factor`. Raises TaskError if the name is unknown.
+        Args:
+            params: The parameters by name.
+            name: The value of `--optimizer`.
+            lr: The value of `--lr`.
+
+        Returns:
+            The optimizer. Grapevine multiplies the learning rate of each group by `learning_rate_factor`.
+
+        Raises:
+            TaskError: If `name` is unknown. This is a subclass of `ValueError`.
         """
         if name not in OPTIMIZERS:
             raise TaskError(f"optimizer {name!r} is unknown; {suggest(name, OPTIMIZERS)}.")
         return OPTIMIZERS[name](list(params.values()), lr)
 
     def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
-        """Return the factor by which the learning rate is multiplied now. Override this method for a schedule.
+        """Define the learning-rate schedule. By default the learning rate is constant.
 
-        samples: the number of samples on which the cluster has trained, all peers together. Many algorithms count full batches, even if a
-        peer did not finish its batch. `relay` counts the samples that one machine alone needs for the same progress
-        (docs/contributing/architecture.md).
-        planned: this number at the end of the run, if --max-samples or --max-rounds is given, else None.
+        Args:
+            samples: The number of samples that all peers together have trained on. Many algorithms count full batches, even if a peer did
+                not finish its batch. `relay` counts the samples that a single machine needs for the same progress.
+            planned: The value of `samples` at the end of the run. None without `--max-samples` or `--max-rounds`.
+
+        Returns:
+            The current multiplier of the learning rate.
         """
         return 1.0
 
     def targets(self, dataset: Dataset[Any]) -> NDArray[np.int64]:
-        """Return the class label of each sample in the data set, as integers [N]. Only the values `sorted`, `shards` and `dirichlet` of
-        --partition need them. Raises TaskError if there are no labels."""
+        """Read the class labels for a non-IID partition: `--partition sorted`, `shards` or `dirichlet`.
+
+        Args:
+            dataset: The training set.
+
+        Returns:
+            One integer label per sample.
+
+        Raises:
+            TaskError: If the dataset has no integer labels. This is a subclass of `ValueError`.
+        """
         if isinstance(dataset, TensorDataset):
             labels = dataset.tensors[-1].numpy(force=True)
         elif hasattr(dataset, "targets"):
@@ -241,7 +317,7 @@ def preserved_generator() -> Iterator[None]:
 
 
 def _has_accelerators() -> bool:
-    """Return whether this build of torch supports an accelerator. This does not check whether the machine has one."""
+    """Return whether this build of torch supports an accelerator. This does not check whether the host has one."""
     built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
     return built or getattr(torch.version, "xpu", None) is not None
 
@@ -260,11 +336,14 @@ def build_model(task: Task, seed: int) -> nn.Module:
 
 
 def load_task(spec: str, *, check: bool = True) -> Task:
-    """Load a task.
+    """Import and instantiate a task.
 
-    spec: a key of `BUILT_IN`, or "module:Class". The module is searched in the current folder first, as by `python -m`.
-    check: compute a loss with two samples, so that a mistake in the task is found now and not during the training.
-    Raises TaskError.
+    Args:
+        spec: A key of `BUILT_IN`, or "module:Class". The module is searched in the current folder first, as by `python -m`.
+        check: Compute a loss with two samples, to find mistakes in the task before training starts.
+
+    Raises:
+        TaskError: If the task can't be loaded or fails the check.
     """
     if spec == "timing":
         raise TaskError("task 'timing' has no model, so it works with `grapevine simulate` only: choose another task.")
