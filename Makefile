@@ -6,7 +6,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
+.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -59,7 +59,7 @@ test-docker: $(VENV)/test-ready
 	$(BIN)/pytest -n 0 -m docker tests/docker
 
 # the daemon under random faults in virtual time, until a schedule fails; it prints the command that repeats the failure.
-# EXPLORE=--scripts simulates scripts that share calls instead of tasks
+# EXPLORE=--scripts simulates scripts with the default engine instead of tasks
 explore: $(VENV)/test-ready
 	$(BIN)/python -m tests.virtual --first $$(date +%s)000 $(EXPLORE)
 
@@ -67,7 +67,7 @@ explore: $(VENV)/test-ready
 soak: $(VENV)/run-ready
 	$(BIN)/python bench/soak.py --faults kill restart pause cut
 
-# a script on four machines with such faults, and twice all of them are killed; then the same without faults. It needs root, and the Debian
+# a script on four peers with such faults, and twice all of them are killed; then the same without faults. It needs root, and the Debian
 # packages iproute2 and prometheus
 soak-script: $(VENV)/run-ready
 	$(BIN)/python bench/soak_script.py
@@ -84,6 +84,10 @@ docs: $(VENV)/docs-ready
 # docs/reference/options.md, after a change of an option
 options: $(VENV)/run-ready
 	$(BIN)/python -m bench.pages.options_page
+
+# docs/reference/api.md, after a change of a public docstring or signature
+api: $(VENV)/run-ready
+	$(BIN)/python -m bench.pages.api_page
 
 # Grafana's dashboards in docker/grafana/provisioning, after a change of their source in docker/grafana/dashboards
 dashboards: $(VENV)/test-ready

@@ -15,25 +15,36 @@ from grapevine.system.version import __version__
 
 former_names.install("grapevine")
 
-__all__ = ["__version__", "clock", "join", "part"]
+__all__ = ["Cluster", "ClusterError", "Task", "__version__", "clock", "join", "part"]
 
 if TYPE_CHECKING:
+    from grapevine.script.cluster import Cluster as Cluster
     from grapevine.script.cluster import clock as clock
     from grapevine.script.cluster import part as part
+    from grapevine.script.daemon_connection import ClusterError as ClusterError
     from grapevine.script.own_loop import join as join
+    from grapevine.training.task import Task as Task
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
 
 
 def __getattr__(name: str) -> Any:
-    """Import the public functions at their first use, because these imports load torch."""
+    """Import the public names on first use, because these imports load torch."""
     try:
         if name == "join":
             from grapevine.script.own_loop import join
 
             return join
-        if name in ("part", "clock"):
+        if name in ("part", "clock", "Cluster", "ClusterError"):
             from grapevine.script import cluster
 
             return getattr(cluster, name)
+        if name == "Task":
+            from grapevine.training.task import Task
+
+            return Task
     except UntestedTorch as untested:
         from grapevine.system.own_process import print_notice
 

@@ -62,7 +62,7 @@ log = logging.getLogger("grapevine.run")
 
 
 def main() -> None:
-    """Run the command that the user typed. An expected error ends it with a one-line message on standard error and a documented exit code."""
+    """Run the command that the user typed. An expected error ends it with a message on standard error and a documented exit code."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # see grapevine/__main__.py
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # Without this, the garbage collector visits all objects of torch when the interpreter ends. That takes almost a second.
