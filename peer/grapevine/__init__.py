@@ -1,7 +1,8 @@
-"""Grapevine: peer-to-peer data-parallel training for PyTorch on unlike and unreliable machines.
+"""Grapevine: fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines.
 
-`grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
-shard of a batch that the loop makes itself, and `grapevine.clock` a time that is the same on all peers (grapevine/script/cluster.py).
+`join` connects a training loop to a cluster. It returns a `Cluster` or raises `ClusterError`. `part` shards a batch that does not come
+from a DataLoader, and `clock` returns the same time on all peers. `Task` describes a model for Grapevine's own training loop.
+See docs/reference/api.md.
 """
 
 from __future__ import annotations
@@ -14,25 +15,36 @@ from grapevine.system.version import __version__
 
 former_names.install("grapevine")
 
-__all__ = ["__version__", "clock", "join", "part"]
+__all__ = ["Cluster", "ClusterError", "Task", "__version__", "clock", "join", "part"]
 
 if TYPE_CHECKING:
+    from grapevine.script.cluster import Cluster as Cluster
     from grapevine.script.cluster import clock as clock
     from grapevine.script.cluster import part as part
+    from grapevine.script.daemon_connection import ClusterError as ClusterError
     from grapevine.script.own_loop import join as join
+    from grapevine.training.task import Task as Task
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
 
 
 def __getattr__(name: str) -> Any:
-    """Import the public functions at their first use, because these imports load torch."""
+    """Import the public names on first use, because these imports load torch."""
     try:
         if name == "join":
             from grapevine.script.own_loop import join
 
             return join
-        if name in ("part", "clock"):
+        if name in ("part", "clock", "Cluster", "ClusterError"):
             from grapevine.script import cluster
 
             return getattr(cluster, name)
+        if name == "Task":
+            from grapevine.training.task import Task
+
+            return Task
     except UntestedTorch as untested:
         from grapevine.system.own_process import print_notice
 

@@ -1,4 +1,4 @@
-"""`grapevine peer`: run one peer of a cluster on this machine. The peer ends by itself, and writes its own report and model."""
+"""`grapevine peer`: run one peer of a cluster on this host. The peer ends by itself, and writes its own report and model."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ async def _run(
         if host.has_reached_limit or results.seconds_to_target is not None:
             _note_end(slot)
         if host.newer_peer is not None:
-            old = f"peer {host.peer} has only an old model, of round {report['round']}; peer {host.newer_peer} has a newer one"
+            old = f"peer {host.peer} has only an old model, from round {report['round']}; peer {host.newer_peer} has a newer one"
             reporter.emit(old, "old-model", style="yellow", round=report["round"], member=host.newer_peer)
         if host.seconds():
             facts = {name: report[name] for name in ("peer", "rounds", "samples")}
@@ -129,7 +129,7 @@ def _has_ended(slot: Slot) -> bool:
 
 
 def _note_end(slot: Slot) -> None:
-    """Store a note in the folder with the checkpoints: the run has reached its limits. So a peer that is started again ends at once."""
+    """Record in the checkpoint folder that the run reached its limits, so that a restarted peer exits at once."""
     if slot.config.checkpoint is not None:
         with suppress(OSError):  # without this note, a peer that starts again waits for the others until its time-out
             record_end(slot.config.checkpoint, slot.number, _limits(slot.config))
