@@ -11,7 +11,7 @@ from grapevine_topology.varying import VaryingSchedule
 
 
 def describe(topology: Topology, budget: float) -> dict[str, Any]:
-    """Return the properties of a topology as JSON values. spectral_gap is that of the Metropolis weights. For the rest, see
+    """Return the properties of a topology as JSON values. spectral_gap is that of D-PSGD's mixing matrix. For the rest, see
     `MatchaPlan`."""
     plan = solve(topology, budget)
     return {

@@ -27,9 +27,12 @@ if TYPE_CHECKING:
     import networkx as nx
 
 Edge = tuple[int, int]
+WeightedEdge = tuple[int, int, float]
 Matching = tuple[Edge, ...]
 Matrix = NDArray[np.float64]
 MAX_ATTEMPTS = 200
+#: The rounding error that is accepted in a mixing matrix.
+TOLERANCE: Final = 1e-9
 
 
 class TopologyError(ValueError):
@@ -43,15 +46,68 @@ def check_num_peers(name: str, num_peers: int) -> None:
 
 @dataclass(frozen=True)
 class Topology:
-    """A connected, undirected graph of peers. The constructor raises TopologyError if it is invalid.
+    """A connected, undirected communication graph, and the base class of plug-in topologies.
 
-    edges: pairs (i, j) with i < j, sorted.
-    matchings: the edges divided into groups in which no two edges have a peer in common, if the user's file contains such groups."""
+    For ``--topology module:Class``, subclass it and override `make_edges` or `make_rounds`. Grapevine builds the graph from the result.
+
+    Args:
+        name: The name in messages.
+        num_peers: The number of peers, at least 2.
+        edges: Sorted pairs ``(i, j)`` with ``i < j``.
+        matchings: A decomposition of the edges into matchings for MATCHA. By default, Grapevine computes one.
+        weights: The mixing weight of each edge, or None for Metropolis weights. A peer's self-weight is 1 minus its edge weights.
+
+    Raises:
+        TopologyError: If the graph is invalid or disconnected, or its mixing matrix is not doubly stochastic or has no spectral gap.
+
+    Example:
+        A path with the weight 0.4 on every edge::
+
+            class Path(Topology):
+                @classmethod
+                def make_edges(cls, num_peers, seed):
+                    return [(i, i + 1, 0.4) for i in range(num_peers - 1)]
+    """
 
     name: str
     num_peers: int
     edges: tuple[Edge, ...]
     matchings: tuple[Matching, ...] | None = None
+    weights: tuple[float, ...] | None = None
+
+    @classmethod
+    def make_edges(cls, num_peers: int, seed: int) -> Iterable[Edge | WeightedEdge]:
+        """Return the edges of a static plug-in topology. The result must be the same on every host.
+
+        Args:
+            num_peers: The number of peers. Their ids start at 0.
+            seed: The value of ``--seed``. Derive all random choices from it.
+
+        Returns:
+            Undirected edges in any order: either all ``(i, j)``, for Metropolis weights, or all ``(i, j, weight)``. Duplicates count once.
+
+        Raises:
+            TopologyError: If the topology does not exist for this number of peers.
+        """
+        raise TopologyError(
+            f"--topology: {cls.__name__} must implement the classmethod make_edges(num_peers, seed) or make_rounds"
+        )
+
+    @classmethod
+    def make_rounds(cls, num_peers: int, seed: int) -> Iterable[Iterable[Edge | WeightedEdge]]:
+        """Return the edges of each round. Override this instead of `make_edges` for a time-varying plug-in topology.
+
+        Args:
+            num_peers: The number of peers. Their ids start at 0.
+            seed: The value of ``--seed``. Derive all random choices from it.
+
+        Returns:
+            A finite sequence of edge lists, which the run repeats. Only their union must be connected.
+
+        Raises:
+            TopologyError: If the topology does not exist for this number of peers.
+        """
+        return [cls.make_edges(num_peers, seed)]
 
     def __post_init__(self) -> None:
         check_num_peers(self.name, self.num_peers)
@@ -68,6 +124,22 @@ class Topology:
         self._check_connected()
         if self.matchings is not None:
             self._check_matchings(self.matchings)
+        if self.weights is not None:
+            if len(self.weights) != len(self.edges):
+                raise TopologyError(
+                    f"{self.name}: {len(self.weights)} weights for {len(self.edges)} edges; give one per edge"
+                )
+            check_mixing(self.name, self.num_peers, [[(i, j, weight) for (i, j), weight in self._weight_of.items()]])
+
+    @cached_property
+    def _weight_of(self) -> dict[Edge, float]:
+        return {} if self.weights is None else dict(zip(self.edges, self.weights, strict=True))
+
+    def weight(self, i: int, j: int) -> float:
+        """Return the mixing weight of the edge between two neighbours: the given one, or else the Metropolis weight."""
+        if self.weights is None:
+            return 1.0 / (1 + max(self.degree(i), self.degree(j)))
+        return self._weight_of[_sorted(i, j)]
 
     def _check_connected(self) -> None:
         if len(self.edges) < self.num_peers - 1:  # before any allocation of size n, because ids may be huge
@@ -141,11 +213,15 @@ class Topology:
             return tuple(sorted(_sorted(ids[i], ids[j]) for i, j in edges))
 
         matchings = None if self.matchings is None else tuple(map(moved, self.matchings))
-        return Topology(self.name, self.num_peers, moved(self.edges), matchings)
+        weights = edge_weights(self.name, [(_sorted(ids[i], ids[j]), w) for (i, j), w in self._weight_of.items()])
+        return Topology(self.name, self.num_peers, moved(self.edges), matchings, weights)
 
     def digest(self) -> str:
-        """Return a hash of the graph, and of its matchings from a file."""
-        return hashlib.sha256(json.dumps([self.num_peers, self.edges, self.matchings]).encode()).hexdigest()[:16]
+        """Return a hash of the graph, including its matchings and weights."""
+        facts: list[object] = [self.num_peers, self.edges, self.matchings]
+        if self.weights is not None:
+            facts.append(self.weights)
+        return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:16]
 
 
 def _adjacency(num_peers: int, edges: Iterable[Edge]) -> list[list[int]]:
@@ -360,13 +436,20 @@ def build(
     if name.endswith(".json") or "/" in name or os.sep in name or Path(name).is_file():
         return from_file(Path(name), num_peers)
     hint = suggest(name, (*TOPOLOGIES, *VARYING))
-    raise TopologyError(f"--topology: unknown topology {name!r}; {hint} (or give a JSON file of edges)")
+    raise TopologyError(
+        f"--topology: unknown topology {name!r}; {hint} (or give a JSON file of edges, or module:Class)"
+    )
 
 
 def from_file(path: Path, num_peers: int | None = None) -> Topology:
-    """Read a topology from a JSON file. The file contains a list of edges [i, j], or a list of matchings, which are lists of edges.
+    """Read a topology from a JSON file.
 
-    num_peers: the expected number of peers. None: any number. Raise TopologyError if the file is invalid.
+    Args:
+        path: A file with a list of edges, or a list of matchings, which are lists of edges. An edge is [i, j] or [i, j, weight].
+        num_peers: The expected number of peers, or None for any number.
+
+    Raises:
+        TopologyError: If the file, its graph or its mixing matrix is invalid.
     """
     try:
         content = json.loads(path.read_bytes())  # finds out the encoding, also with a byte-order mark
@@ -377,7 +460,9 @@ def from_file(path: Path, num_peers: int | None = None) -> Topology:
     if not isinstance(content, list) or not content:
         raise TopologyError(f"{path}: expected a JSON list of edges [i, j], or a list of such lists")
     has_matchings = all(map(_is_list_of_edges, content))
-    groups = [[_edge(path, entry) for entry in group] for group in (content if has_matchings else [content])]
+    parsed = [[parse_edge(str(path), entry) for entry in group] for group in (content if has_matchings else [content])]
+    weights = edge_weights(str(path), list(itertools.chain.from_iterable(parsed)))
+    groups = [[edge for edge, _ in group] for group in parsed]
     edges = sorted(itertools.chain.from_iterable(groups))
     ids = sorted(set(itertools.chain.from_iterable(edges)))
     num_found = len(ids)
@@ -389,19 +474,85 @@ def from_file(path: Path, num_peers: int | None = None) -> Topology:
     if num_peers is not None and num_peers != num_found:
         raise TopologyError(f"{path}: the file has {num_found} peers, not {num_peers}; use --peers {num_found}")
     matchings = tuple(tuple(sorted(group)) for group in groups) if has_matchings else None
-    return Topology(path.stem, num_found, tuple(edges), matchings)
+    return Topology(path.stem, num_found, tuple(edges), matchings, weights)
 
 
 def _is_list_of_edges(entry: object) -> bool:
     return isinstance(entry, list) and all(isinstance(edge, list) for edge in entry)
 
 
-def _edge(path: Path, entry: object) -> Edge:
-    match entry:
-        case [int(i), int(j)] if i != j and min(i, j) >= 0 and not isinstance(i, bool) and not isinstance(j, bool):
-            return _sorted(i, j)
-    text = json.dumps(entry)
+def parse_edge(source: str, entry: object) -> tuple[Edge, float | None]:
+    """Return the sorted pair and the weight of an entry [i, j] or [i, j, weight]. Raise TopologyError, whose message names `source`."""
+    if isinstance(entry, list | tuple | np.ndarray):
+        entry = [value.item() if isinstance(value, np.generic) else value for value in entry]
+    advice = "write the numbers of two different peers, as in [0, 1], or with a weight, as in [0, 1, 0.25]"
+    if isinstance(entry, list) and not any(isinstance(value, bool) for value in entry):
+        match entry:
+            case [int(i), int(j)] if i != j and min(i, j) >= 0:
+                return _sorted(i, j), None
+            case [int(i), int(j), int() | float() as weight] if min(i, j) >= 0:
+                if i != j:
+                    return _sorted(i, j), weight
+                advice = "leave out self-weights, because each peer gets 1 minus the sum of its edge weights"
+    text = json.dumps(entry, default=repr)
     shown = text if len(text) <= 40 else f"{text[:37]}..."
-    raise TopologyError(
-        f"{path}: {shown} is not an edge [i, j]; write the numbers of two different peers, as in [0, 1]"
-    )
+    raise TopologyError(f"{source}: {shown} is not an edge [i, j]; {advice}")
+
+
+def edge_weights(source: str, entries: Sequence[tuple[Edge, float | None]]) -> tuple[float, ...] | None:
+    """Return the weights of parsed edges in sorted order of the edges, or None if no edge has one. Raise TopologyError."""
+    if all(weight is None for _, weight in entries):
+        return None
+    weights: dict[Edge, float] = {}
+    for edge, weight in entries:
+        if weight is None:
+            raise TopologyError(f"{source}: edge {list(edge)} has no weight; give a weight to all edges or to none")
+        if edge in weights and weights[edge] != weight:
+            raise TopologyError(
+                f"{source}: edge {list(edge)} has the weights {weights[edge]} and {weight}, but the mixing matrix must be symmetric; "
+                "list each edge once"
+            )
+        weights[edge] = weight
+    return tuple(weights[edge] for edge in sorted(weights))
+
+
+def check_mixing(name: str, num_peers: int, rounds: Sequence[Sequence[WeightedEdge]]) -> None:
+    """Raise TopologyError unless each round has a doubly stochastic mixing matrix, and repeating the rounds leads to consensus.
+
+    The edges of all rounds together must connect all peers."""
+    has_zero_self_weight = False
+    for number, edges in enumerate(rounds):
+        where = name if len(rounds) == 1 else f"{name}, round {number}"
+        totals = [0.0] * num_peers
+        for i, j, weight in edges:
+            if not 0 < weight <= 1:
+                raise TopologyError(
+                    f"{where}: edge [{i}, {j}] has the weight {weight}; a mixing weight must be in (0, 1]"
+                )
+            totals[i] += weight
+            totals[j] += weight
+        largest = max(totals)
+        if largest > 1 + TOLERANCE:
+            raise TopologyError(
+                f"{where}: the edge weights of peer {totals.index(largest)} sum to {largest:.10g}, so the mixing matrix is not doubly "
+                "stochastic; lower them to a sum of at most 1"
+            )
+        has_zero_self_weight |= largest > 1 - TOLERANCE
+    # With a positive diagonal, connectivity already implies consensus.
+    if has_zero_self_weight and np.abs(np.linalg.eigvals(consensus_error(num_peers, rounds))).max() > 1 - TOLERANCE:
+        raise TopologyError(
+            f"{name}: the mixing matrix has no spectral gap, so the models would oscillate and never reach consensus; lower the edge "
+            "weights of each peer to a sum below 1"
+        )
+
+
+def consensus_error(num_peers: int, rounds: Sequence[Sequence[WeightedEdge]]) -> Matrix:
+    """Return the product of the mixing matrices of these rounds minus the exact averaging matrix [n, n]."""
+    error: Matrix = np.eye(num_peers) - 1 / num_peers
+    for edges in rounds:
+        before = error.copy()
+        for i, j, weight in edges:
+            flow = weight * (before[j] - before[i])
+            error[i] += flow
+            error[j] -= flow
+    return error

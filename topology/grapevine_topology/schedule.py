@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -62,13 +62,12 @@ class MixingMatrix:
 
 def metropolis_row(topology: Topology, peer: int) -> Mapping[int, float]:
     """Return the weight that a peer i gives to each neighbour j when it averages vectors: W_ij = 1 / (1 + max(d_i, d_j)). d_i is the number
-    of neighbours of peer i (Xiao & Boyd 2004; Lian et al. 2017, arXiv 1705.09056)."""
-    degree = topology.degree(peer)
-    return {j: 1.0 / (1 + max(degree, topology.degree(j))) for j in topology.neighbors(peer)}
+    of neighbours of peer i (Xiao & Boyd 2004; Lian et al. 2017, arXiv 1705.09056). Explicit edge weights take precedence."""
+    return {j: topology.weight(peer, j) for j in topology.neighbors(peer)}
 
 
 def metropolis(topology: Topology) -> MixingMatrix:
-    """Return the Metropolis-Hastings weights of all peers. They are not negative, and the sum of each row and column is 1."""
+    """Return the doubly stochastic mixing matrix of a graph: from its edge weights, or else with Metropolis-Hastings weights."""
     weights = np.zeros((topology.num_peers, topology.num_peers))
     for i in range(topology.num_peers):
         for j, w in metropolis_row(topology, i).items():
@@ -78,15 +77,17 @@ def metropolis(topology: Topology) -> MixingMatrix:
 
 
 class RoundPlan(NamedTuple):
-    """What one peer does in one round: with which neighbours it exchanges vectors, and with what weights it averages them.
+    """The neighbours and mixing weights of one peer in one round: its row of the mixing matrix W.
 
-    The peer sets x_i <- self_weight x_i + sum_j weights[j] x_j, over its neighbours j in this round. `neighbors` is sorted, and `weights`
-    has the same order.
-    active_matchings: the groups of edges that exchange in this round, for MATCHA.
-
-    For algorithms without common rounds:
-    alternatives: neighbours to try, in this order, if the chosen one is not available.
-    requesters: neighbours that may choose this peer at any time.
+    Attributes:
+        round: The round, counted from 0.
+        peer: The id of this peer.
+        neighbors: The peers to exchange with, in ascending order. May be empty.
+        weights: The mixing weight of each neighbour, in the same order.
+        self_weight: The weight of this peer's own vector. All weights sum to 1.
+        active_matchings: For MATCHA, the matchings that are active in this round.
+        alternatives: For asynchronous algorithms, the neighbours to try in turn if the chosen one is unavailable.
+        requesters: For asynchronous algorithms, the neighbours that may choose this peer at any time.
     """
 
     round: int
@@ -98,18 +99,43 @@ class RoundPlan(NamedTuple):
     alternatives: tuple[int, ...] = ()
     requesters: tuple[int, ...] = ()
 
+    def lazy(self) -> RoundPlan:
+        """Return the plan for the lazy mixing matrix (I + W) / 2, which has no negative eigenvalues."""
+        return self._replace(weights=tuple(each / 2 for each in self.weights), self_weight=(1 + self.self_weight) / 2)
 
+
+@runtime_checkable
 class Schedule(Protocol):
-    """Determines for all peers and rounds which peers exchange vectors, and with what weight they average them.
+    """The mixing matrices of all rounds. `Algorithm.make_schedule` derives a schedule from the topology.
 
-    Both ends of an edge must have the same plan: j is in plan(k, i).neighbors if and only if i is in plan(k, j).neighbors, with equal
-    weight.
+    Every peer computes the schedule on its own, so it must be deterministic. It must also be symmetric: if j is a neighbour of i in a
+    round, then i is a neighbour of j with the same weight. For a time-varying ``--topology``, override `Topology.make_rounds` instead.
+
+    Example:
+        An algorithm that samples matchings like MATCHA::
+
+            class Sampled(GossipAlgorithm):
+                @classmethod
+                def make_schedule(cls, options):
+                    return MatchaSchedule(options.topology, budget=0.25, seed=options.seed)
+
+                def round(self, plan):
+                    return adapt_then_combine(self, plan)
     """
 
     @property
     def num_peers(self) -> int: ...
 
-    def plan(self, round: int, peer: int) -> RoundPlan: ...
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        """Return one row of a round's mixing matrix.
+
+        Args:
+            round: The round, counted from 0.
+            peer: The id of the peer.
+
+        Returns:
+            The neighbours of the peer in this round, and their weights.
+        """
 
     def control_graph(self, round: int) -> Topology:
         """Return the graph over which peers forward control messages in this round. It contains the edges of all its exchanges."""
@@ -140,7 +166,7 @@ def partners_in(pairs: Iterable[Edge]) -> dict[int, int]:
 
 @dataclass(frozen=True)
 class FixedSchedule:
-    """A schedule in which the peers have the same neighbours in every round, with Metropolis weights."""
+    """A schedule in which the peers have the same neighbours in every round, with the mixing weights of the topology."""
 
     topology: Topology
 

@@ -11,9 +11,12 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from grapevine.assembly.algorithm_class import algorithm_class
+from grapevine.assembly.plug_ins import load_topology
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions
+from grapevine.options.plug_ins import is_plug_in
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
 from grapevine.protocols.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
@@ -28,7 +31,16 @@ from grapevine.training.stragglers import Slowness, StragglerError, parse
 from grapevine.training.task import Task, TaskError, build_model
 from grapevine.wire.compression import WireFormat, wire_format
 from grapevine.wire.wire_dtype import WireDtype
-from grapevine_topology import TOPOLOGIES, VARYING, RandomGraphSchedule, Schedule, TopologyError, build, build_varying
+from grapevine_topology import (
+    TOPOLOGIES,
+    VARYING,
+    RandomGraphSchedule,
+    Schedule,
+    Topology,
+    TopologyError,
+    build,
+    build_varying,
+)
 
 #: The errors that invalid options, topologies, tasks or data sets raise. The message of each is one sentence for the user.
 BAD_INPUT = (ConfigError, TopologyError, TaskError, PartitionError, StragglerError)
@@ -42,7 +54,7 @@ def check_method(config: Config) -> None:
 
 
 def _conflicts(config: Config) -> Iterator[str]:
-    kind, name, wire = ALGORITHMS[config.algorithm], config.algorithm, wire_dtype(config)
+    kind, name, wire = algorithm_class(config.algorithm), config.algorithm, wire_dtype(config)
     if kind.has_rounds and config.closing == "none":
         yield f"--closing: none is for algorithms without rounds, and {name} has rounds; leave it out"
     other = "leave it out, or choose an --algorithm with rounds, for instance dpsgd"
@@ -52,10 +64,13 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--in-flight: this option has no effect with {name}, which has no rounds; {other}"
     if config.task == TIMING and name == "relay":
         yield f"--task: {TIMING} has no model, and relay needs one; choose another --algorithm, for instance dpsgd"
-    if config.topology in VARYING and not kind.supports_varying_topology:
+    if is_plug_in(name):
+        yield from _plug_in_conflicts(config, kind)
+    if _is_time_varying(config) and not kind.supports_varying_topology:
         others = joined((other for other, kind in ALGORITHMS.items() if kind.supports_varying_topology), "or")
         yield f"--topology: the edges of {config.topology} change from round to round, and {name} needs a fixed graph; use {others}"
-    if kind.shares_batches and config.topology in TOPOLOGIES and config.topology != "complete":
+    is_named_graph = config.topology in TOPOLOGIES or is_plug_in(config.topology)
+    if kind.shares_batches and is_named_graph and config.topology != "complete":
         yield (
             f"--topology: {name} connects all peers with each other, not on topology {config.topology}; leave it out, or choose another "
             "--algorithm, for instance relay"
@@ -65,7 +80,7 @@ def _conflicts(config: Config) -> Iterator[str]:
     if wire.kind not in kind.wire_dtypes:
         yield f"--wire-dtype: {name} does not converge with {wire}; use {joined(kind.wire_dtypes, 'or')}"
     if config.method.redraws_graph:
-        if config.topology in VARYING:
+        if _is_time_varying(config):
             yield f"--random-graph-every: the topology {config.topology} already changes in every round; leave one of the two out"
         if wire.keeps_replicas:
             yield f"--wire-dtype: {wire} needs fixed edges, but --random-graph-every changes them; use bf16 or fp16"
@@ -77,6 +92,23 @@ def _conflicts(config: Config) -> Iterator[str]:
     if samples > MAX_FLOAT32_INTEGER and (kind.sums_gradients or kind.has_parameter_server):
         option = flag("local_steps" if config.local_steps > 1 else "batch_size")
         yield f"{option}: with {name}, a peer can have at most {MAX_FLOAT32_INTEGER:,} samples in a round, not {samples:,}; lower it"
+
+
+def _plug_in_conflicts(config: Config, kind: type[Algorithm]) -> Iterator[str]:
+    """Yield the conflicts that, for a built-in algorithm, already follow from its options."""
+    name = config.algorithm
+    if kind.plain_sgd and config.task == SCRIPT:
+        yield f"--algorithm: {name} needs raw gradients (plain_sgd), but a script steps its own optimizer; use a task"
+    if kind.plain_sgd and config.local_steps > 1:
+        yield f"--local-steps: {name} needs the gradient of every step (plain_sgd); leave this option out"
+    if (config.method.redraws_graph or _is_time_varying(config)) and not kind.supports_varying_topology:
+        yield f"--algorithm: {name} needs a static graph; if it converges on time-varying graphs, set supports_varying_topology = True"
+
+
+def _is_time_varying(config: Config) -> bool:
+    if is_plug_in(config.topology):
+        return not isinstance(load_topology(config.topology, config.peers, config.seed), Topology)
+    return config.topology in VARYING
 
 
 def _consensus_step(config: Config) -> float | None:
@@ -91,16 +123,29 @@ def make_schedule(config: Config) -> Schedule:
     if config.topology in VARYING:
         varying = build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
         topology = varying.control_graph(0)
+    elif is_plug_in(config.topology):
+        loaded = load_topology(config.topology, config.peers, config.seed)
+        if isinstance(loaded, Topology):
+            topology = loaded
+        else:
+            varying = loaded
+            topology = loaded.control_graph(0)
     else:
         topology = build(config.topology, config.peers, seed=config.seed, **graph)
+    if topology.weights is not None and config.algorithm == "relay" and "algorithm" not in config.model_fields_set:
+        raise ConfigError(
+            f"--topology: the default algorithm, relay, ignores the edge weights in {config.topology}; add --algorithm dpsgd"
+        )
     if isinstance(config.method, RandomGraphs) and (every := config.method.random_graph_every):
         varying = RandomGraphSchedule(topology.name, config.peers, every=every, seed=config.seed, **graph)
-    return ALGORITHMS[config.algorithm].make_schedule(ScheduleOptions(topology, config.seed, config.method, varying))
+    return algorithm_class(config.algorithm).make_schedule(
+        ScheduleOptions(topology, config.seed, config.method, varying)
+    )
 
 
 def wire_dtype(config: Config) -> WireDtype:
     """Return --wire-dtype, or else the default of the algorithm."""
-    return WireDtype.parse(config.wire_dtype or ALGORITHMS[config.algorithm].wire_dtypes[0])
+    return WireDtype.parse(config.wire_dtype or algorithm_class(config.algorithm).wire_dtypes[0])
 
 
 def make_wire(config: Config) -> WireFormat:
@@ -126,7 +171,7 @@ def handshake_options(config: Config) -> dict[str, object]:
 
 def steps_locally(config: Config) -> bool:
     """Return whether a peer makes optimizer steps of its own in a round. The result is then a change of its model, not a gradient."""
-    return config.local_steps > 1 or config.task == SCRIPT or ALGORITHMS[config.algorithm].steps_locally
+    return config.local_steps > 1 or config.task == SCRIPT or algorithm_class(config.algorithm).steps_locally
 
 
 def parameter_server_of(config: Config) -> int | None:
@@ -136,14 +181,14 @@ def parameter_server_of(config: Config) -> int | None:
 
 def max_rounds(config: Config, peer: int) -> int | None:
     """Return the number of rounds after which a peer stops, None for no limit."""
-    kind = ALGORITHMS[config.algorithm]
+    kind = algorithm_class(config.algorithm)
     only_server_counts = kind.has_parameter_server and not kind.has_rounds
     return None if only_server_counts and peer != parameter_server_of(config) else config.max_rounds
 
 
 def planned_samples(config: Config) -> int | None:
     """Return on how many samples the cluster will have trained at the end, for learning rate schedules. None: unknown."""
-    kind = ALGORITHMS[config.algorithm]
+    kind = algorithm_class(config.algorithm)
     if config.max_samples is not None or config.max_rounds is None or not (kind.has_rounds or kind.shares_batches):
         return config.max_samples
     if kind.shares_batches:
@@ -227,7 +272,7 @@ def make_algorithm(
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
-    return ALGORITHMS[config.algorithm](state)
+    return algorithm_class(config.algorithm)(state)
 
 
 def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[DataShare]:
@@ -296,7 +341,7 @@ def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor)
             f"--staleness-aware-lr: this option scales gradients, but the steps of {which} do not depend on their scale; "
             "use sgd or momentum"
         )
-    if ALGORITHMS[config.algorithm].plain_sgd and not made.is_plain_sgd:
+    if algorithm_class(config.algorithm).plain_sgd and not made.is_plain_sgd:
         raise ConfigError(
             f"--task: {config.algorithm} needs plain SGD, not the optimizer of task {config.task}; remove the task's method optimizer()"
         )

@@ -6,6 +6,7 @@ import signal
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
+from itertools import combinations
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -14,7 +15,7 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from grapevine.compare.cells import Cell, CellResult, matrix
+from grapevine.compare.cells import Cell, CellResult, matrix, short_name
 from grapevine.compare.report_page import write_comparison
 from grapevine.compare.run import check_cells, config_of, open_folder, run_cells
 from grapevine.compare.tables import failures, remarks, results_table, summarise, time_table
@@ -23,6 +24,7 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.live import headline
 from grapevine.monitoring.terminal.table import Screen
 from grapevine.options.config import Config, choices
+from grapevine.options.plug_ins import is_plug_in
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.suggestion import suggest
 
@@ -47,8 +49,13 @@ def run_comparison(
         if not given:
             raise ConfigError(f"--{option}s: name at least one: {', '.join(valid)}")
         for name in given:
-            if name not in valid:
+            if name not in valid and not (option == "algorithm" and is_plug_in(name)):
                 raise ConfigError(f"--{option}s: unknown {option} {name!r}; {suggest(name, valid)}")
+    for first, second in combinations(algorithms, 2):
+        if short_name(first) == short_name(second):
+            raise ConfigError(
+                f"--algorithms: {first} and {second} would have the same label in the report; rename one class"
+            )
     if all(limit is None for limit in (config.target_loss, config.max_rounds, config.max_samples, config.max_seconds)):
         raise ConfigError("the runs of a comparison need a limit: set --target-loss, --max-rounds or --max-seconds")
     cells = matrix(scenarios, algorithms, closings, seeds)

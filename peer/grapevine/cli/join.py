@@ -1,6 +1,6 @@
 """`grapevine join` adds this machine to a running cluster, in the place (slot) of a missing peer. `grapevine invite` prints the
-instructions for this. The user must copy the secret of the cluster and the file with the task, because peers never send code to each
-other."""
+instructions for this. The user must copy the secret of the cluster and the files with the task and any plug-ins, because peers never
+send code to each other."""
 
 from __future__ import annotations
 
@@ -17,19 +17,48 @@ from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import SCRIPT, Config
+from grapevine.options.plug_ins import PLUG_IN_OPTIONS, is_plug_in
 from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for
 from grapevine.security.secret import VARIABLE
 from grapevine.system.event_loop import run_loop
-from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
 
-def join(address: str, own: Config, console: Console, task: str | None = None, announce: str | None = None) -> None:
-    """Run a new peer of a running cluster on this machine. Raise Fatal or ConfigError.
+def join(
+    address: str,
+    own: Config,
+    console: Console,
+    task: str | None = None,
+    announce: str | None = None,
+    *,
+    algorithm: str | None = None,
+    topology: str | None = None,
+) -> None:
+    """Run a new peer of a running cluster on this host.
 
-    address: the address of any peer of the cluster. own: the options that the user set for this machine. task: the name of a task whose
-    code the user allows to run here; built-in tasks need no permission. announce: the public address of this machine."""
+    Args:
+        address: The address of any peer of the cluster.
+        own: The options that the user set for this host.
+        console: Where to print the progress.
+        task: The task whose code the user allows to run here. Built-in tasks need no permission.
+        announce: The public address of this host.
+        algorithm: The plug-in algorithm whose code the user allows to run here.
+        topology: The plug-in topology whose code the user allows to run here.
+
+    Raises:
+        ConfigError: If an option is invalid, or the run needs code that the user did not name.
+        Fatal: If the peer can't join, or its training fails.
+    """
     check_address(address)
+    options = own.model_dump(exclude_unset=True)
+    for name, value in (("algorithm", algorithm), ("topology", topology)):
+        if is_plug_in(value):
+            options[name] = value
+        elif value is not None:
+            raise ConfigError(
+                f"--{name}: the cluster sets this option; leave it out, unless it is a plug-in (module:Class)"
+            )
     if announce:
         check_address(announce, "--announce")
     chosen = find_keyring(own.certificates, own.secret_file, os.environ)
@@ -50,11 +79,7 @@ def join(address: str, own: Config, console: Console, task: str | None = None, a
         reporter.emit(f"another machine took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
 
     with reporter.until_interrupted():
-        run_loop(
-            SlotSearch([address], chosen, on_taken=on_taken, announce=announce).run(
-                own.model_dump(exclude_unset=True), run
-            )
-        )
+        run_loop(SlotSearch([address], chosen, on_taken=on_taken, announce=announce).run(options, run))
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:
@@ -71,9 +96,11 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     ]
     is_script = status.task == SCRIPT
     command = f"    grapevine {'run --join' if is_script else 'join'} {reachable}"
-    if ":" in status.task:
-        lines.append(f"- Copy {_file_of(status.task)} to the folder from which you start Grapevine there.")
-        command += f" --task {shlex.quote(status.task)}"
+    classes = {name: getattr(status, name) for name in ("task", *PLUG_IN_OPTIONS) if is_plug_in(getattr(status, name))}
+    files = dict.fromkeys(map(_file_of, classes.values()))
+    lines += [f"- Copy {file} to the folder from which you start Grapevine there." for file in files]
+    for name, spec in classes.items():
+        command += f" --{name} {shlex.quote(spec)}"
     if keyring.certificates is not None:
         lines += ["- Copy a folder with certificates there (--certificates).", "- Run this command:"]
         lines.append(f"{command} --certificates FOLDER{' SCRIPT' if is_script else ''}")
@@ -102,5 +129,5 @@ def _check_task(task: str) -> None:
 
 
 def _file_of(task: str) -> str:
-    """Return the path of the file with a task, as in "examples/my_task.py" for examples.my_task:MyTask."""
+    """Return the path of the file with a class, as in "examples/my_task.py" for examples.my_task:MyTask."""
     return task.partition(":")[0].replace(".", "/") + ".py"

@@ -10,14 +10,17 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from grapevine.assembly.plug_ins import load_topology
 from grapevine.monitoring.terminal.console import ProgressLine
 from grapevine.options.config import CHOICE_OPTIONS, Config
 from grapevine.options.methods import MatchaOptions
+from grapevine.options.plug_ins import is_plug_in
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import (
     TOPOLOGIES,
     VARYING,
     MatchaSchedule,
+    Topology,
     build,
     build_varying,
     describe,
@@ -26,7 +29,9 @@ from grapevine_topology import (
     draw_schedule,
     reuse_solutions,
 )
+from grapevine_topology.graph import TOLERANCE, consensus_error
 from grapevine_topology.matcha import STEPS, compute
+from grapevine_topology.varying import PeriodicSchedule, VaryingSchedule
 
 
 def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -> None:
@@ -35,26 +40,36 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
     for name, sentence in config.misplaced().items():
         if CHOICE_OPTIONS[name].choice == "topology":
             raise ConfigError(sentence)
-    if config.topology in VARYING:
-        _show_varying(config, console, as_json=as_json, rounds=rounds)
+    topology = _build(config)
+    if not isinstance(topology, Topology):
+        _show_varying(topology, console, as_json=as_json, rounds=rounds)
         return
     assert isinstance(config.method, MatchaOptions)
     budget = config.method.budget
-    topology = build(config.topology, _peers(config), seed=config.seed, **config.options_of("topology"))
     reuse_solutions({topology.digest(): compute(topology, budget, _progress())})
     facts = describe(topology, budget)
     if as_json:
         print(json.dumps(facts))  # noqa: T201
         return
+    weights = "Metropolis" if topology.weights is None else "given"
     rows = {
         "topology": f"{topology.name}, {facts['num_peers']} peers, {facts['num_edges']} edges, max degree {topology.max_degree}",
-        "spectral gap": f"{facts['spectral_gap']:.6f}  of the Metropolis weights (D-PSGD)",
+        "spectral gap": f"{facts['spectral_gap']:.6f}  of the {weights} weights (D-PSGD)",
         "budget": f"{budget:g}  on average {facts['expected_matchings_per_round']:.3f} of {len(facts['matchings'])} matchings per round",
         "lambda2": f"{facts['lambda2']:.6f}  of the expected Laplacian",
         "alpha": f"{facts['alpha']:.6f}  mixing parameter",
         "rho": f"{facts['rho']:.6f}  contraction per round; smaller is faster",
     }
     _print(console, rows, draw_schedule(MatchaSchedule(topology, budget, config.seed), rounds=rounds))
+
+
+def _build(config: Config) -> Topology | VaryingSchedule:
+    options = config.options_of("topology")
+    if is_plug_in(config.topology):
+        return load_topology(config.topology, config.peers, config.seed)
+    if config.topology in VARYING:
+        return build_varying(config.topology, config.peers, seed=config.seed, k=options.get("base_k"))
+    return build(config.topology, _peers(config), seed=config.seed, **options)
 
 
 def _progress() -> Callable[[], None]:
@@ -68,20 +83,24 @@ def _progress() -> Callable[[], None]:
     return progress
 
 
-def _show_varying(config: Config, console: Console, *, as_json: bool, rounds: int) -> None:
+def _show_varying(schedule: VaryingSchedule, console: Console, *, as_json: bool, rounds: int) -> None:
     """Print a topology whose graph changes in every round."""
-    schedule = build_varying(
-        config.topology, config.peers, seed=config.seed, k=config.options_of("topology").get("base_k")
-    )
     facts = describe_varying(schedule, rounds if schedule.period is None else schedule.period)
+    is_exact = True
+    if isinstance(schedule, PeriodicSchedule) and is_plug_in(schedule.name):
+        is_exact = abs(consensus_error(schedule.num_peers, schedule.rounds)).max() < TOLERANCE
+    if not is_exact:
+        facts["rounds_to_consensus"] = None
     if as_json:
         print(json.dumps(facts))  # noqa: T201
         return
     rows = {
-        "topology": f"{config.topology}, {facts['num_peers']} peers, max degree {facts['max_degree_in_a_round']} in a round",
+        "topology": f"{schedule.name}, {facts['num_peers']} peers, max degree {facts['max_degree_in_a_round']} in a round",
         "links": f"{facts['num_edges']} edges in all rounds together, max degree {facts['max_degree']}",
     }
-    if schedule.contraction is None:
+    if not is_exact:
+        rows["consensus"] = f"not exact after the period of {schedule.period} rounds; the models converge as it repeats"
+    elif schedule.contraction is None:
         rows["consensus"] = f"exact after {schedule.period} rounds; then the schedule repeats"
     else:
         rows["contraction"] = (

@@ -9,8 +9,17 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.system.output import write_whole
+
+
+def short_name(algorithm: str) -> str:
+    """Return the name of an algorithm in tables and plots. A plug-in appears under its class name."""
+    return algorithm.rpartition(":")[2]
+
+
+def method_label(algorithm: str, closing: str) -> str:
+    return f"{short_name(algorithm)} {closing}"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -28,12 +37,12 @@ class Cell:
         path = Path(self.scenario)
         digest = hashlib.sha256(self.scenario.encode()).hexdigest()[:8]
         name = path.stem if path.name == self.scenario and not path.suffix else f"{path.stem}-{digest}"
-        return f"{name}-{self.algorithm}-{self.closing}-{self.seed}"
+        return f"{name}-{self.algorithm.replace(':', '.')}-{self.closing}-{self.seed}"
 
     @property
     def label(self) -> str:
         """The name of the method in tables and plots."""
-        return f"{self.algorithm} {self.closing}"
+        return method_label(self.algorithm, self.closing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +62,7 @@ def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequen
         for scenario in scenarios
         for seed in range(seeds)
         for algorithm in algorithms
-        for closing in (closings if ALGORITHMS[algorithm].has_rounds else ("none",))
+        for closing in (closings if traits_of(algorithm).has_rounds else ("none",))
     ]
 
 

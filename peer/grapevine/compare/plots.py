@@ -18,7 +18,7 @@ from matplotlib.patches import Rectangle
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from grapevine.compare import drawing
-from grapevine.compare.cells import CellResult
+from grapevine.compare.cells import CellResult, short_name
 from grapevine.compare.drawing import (
     DASHES,
     FONT_SIZE,
@@ -62,6 +62,7 @@ def write_plots(results: Sequence[CellResult], folder: Path) -> list[Plot]:
     """Write all plots for which there is data to SVG and PNG files, and return them. Raise OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     algorithms = list(dict.fromkeys(result.cell.algorithm for result in results))
+    algorithm_slugs = _slugs([short_name(algorithm) for algorithm in algorithms])
     scenarios = {
         scenario: [_method(runs, algorithms.index(algorithm)) for (algorithm, _), runs in methods.items()]
         for scenario, methods in grouped(results).items()
@@ -83,7 +84,7 @@ def write_plots(results: Sequence[CellResult], folder: Path) -> list[Plot]:
                 continue
             for algorithm in dict.fromkeys(method.algorithm for method in methods):  # each has its own chart
                 part = [method for method in methods if method.algorithm == algorithm]
-                write(kind, f"{name}-{_slug(algorithm)}", scenario, partial(draw, scenario, part))
+                write(kind, f"{name}-{algorithm_slugs[algorithm]}", scenario, partial(draw, scenario, part))
     return written
 
 
@@ -92,7 +93,7 @@ def _method(runs: Sequence[CellResult], number: int) -> Method:
     cell = runs[0].cell
     return Method(
         label=drawing.clean(cell.label, 26),
-        algorithm=cell.algorithm,
+        algorithm=short_name(cell.algorithm),
         runs=runs,
         typical=median_run(runs),
         color=OKABE_ITO[number % len(OKABE_ITO)],
@@ -105,14 +106,14 @@ def _slug(text: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", Path(text).stem.lower()).strip("-")[:40] or "scenario"
 
 
-def _slugs(scenarios: Sequence[str]) -> dict[str, str]:
-    """Return, for each scenario, a short text that can be a part of a file name. No two scenarios have the same text."""
+def _slugs(names: Sequence[str]) -> dict[str, str]:
+    """Return a short, unique file-name part for each name."""
     found: dict[str, str] = {}
-    for scenario in scenarios:
-        slug, n = _slug(scenario), 2
+    for name in names:
+        slug, n = _slug(name), 2
         while slug in found.values():
-            slug, n = f"{_slug(scenario)}-{n}", n + 1
-        found[scenario] = slug
+            slug, n = f"{_slug(name)}-{n}", n + 1
+        found[name] = slug
     return found
 
 

@@ -24,7 +24,7 @@ from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
 from grapevine.options.scenario import files_of
 from grapevine.options.sources import ENV_ALIASES, ENV_PREFIX
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system import own_process
@@ -57,7 +57,7 @@ def check_cells(cells: Sequence[Cell], base: Config) -> None:
 
 def _values(cell: Cell, base: Config) -> dict[str, Any]:
     given = base.model_dump(exclude_unset=True)
-    if ALGORITHMS[cell.algorithm].shares_batches:
+    if traits_of(cell.algorithm).shares_batches:
         given.pop("topology", None)
     return {**given, **asdict(cell), "seed": base.seed + cell.seed, "report": None}
 

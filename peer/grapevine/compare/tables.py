@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.compare.cells import CellResult
+from grapevine.compare.cells import CellResult, method_label
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.logs import plain
 
@@ -97,7 +97,7 @@ class Summary:
 
     @property
     def label(self) -> str:
-        return f"{self.algorithm} {self.closing}"
+        return method_label(self.algorithm, self.closing)
 
 
 def row(result: CellResult) -> dict[str, Any]:
@@ -176,10 +176,10 @@ def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[CellResult
     reference = min(references, key=references.__getitem__, default=None)
     return Finding(
         scenario=scenario,
-        winners=tuple(" ".join(method) for method in winners),
+        winners=tuple(method_label(*method) for method in winners),
         others=len(methods) - len(winners),
         seconds=soonest,
-        reference=None if reference is None else " ".join(reference),
+        reference=None if reference is None else method_label(*reference),
         factor=1.0 if reference is None or not soonest else references[reference] / soonest,
         at_least=at_least,
     )

@@ -41,8 +41,10 @@ from grapevine.options.methods import (
     DPSGDOptions,
     LocalStepsOptions,
     Options,
+    PlugInOptions,
     SharedBatchOptions,
 )
+from grapevine.options.plug_ins import is_plug_in
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import VARYING
@@ -110,13 +112,14 @@ class Config(BaseModel):
     # how peers exchange models
     algorithm: str = Field(
         "shared-batch",
-        description="How the peers combine their models or gradients (default: shared-batch; relay with --topology; dpsgd with options "
-        "of rounds, such as --closing) [alike]",
+        description="How the peers combine their models or gradients. Use module:Class for a plug-in, or a built-in algorithm (default: "
+        "shared-batch; relay with --topology; dpsgd with a plug-in topology or round options such as --closing) [alike]",
     )
     topology: str = Field(
         "ring",
-        description="Graph that connects the peers: ring, torus, complete, star, exponential, random-regular, erdos-renyi, "
-        "geometric, or a JSON file with its edges. base and equidyn change the graph in every round (default: complete for "
+        description="Communication graph: ring, torus, complete, star, exponential, random-regular, erdos-renyi, "
+        "geometric, the time-varying graphs base and equidyn, a JSON file with edges and optional weights, or module:Class for a "
+        "plug-in (default: complete for "
         "shared-batch and noloco, star for sync-sgd and async-sgd, else ring) [alike]",
     )
 
@@ -308,7 +311,7 @@ class Config(BaseModel):
     def _algorithm(cls, value: str) -> str:
         if value == "al-matcha":
             raise ValueError("al-matcha was removed; use al-dsgd, which follows the same leaders on the whole graph")
-        if value not in METHODS:
+        if value not in METHODS and not is_plug_in(value):
             raise PydanticCustomError("literal_error", "no such algorithm")
         return value
 
@@ -363,7 +366,7 @@ class Config(BaseModel):
         made.model_fields_set.difference_update(defaults.keys() - values.keys())
         left = {name: value for name, value in values.items() if name in CHOICE_OPTIONS}
         for choice, table in CHOICES.items():
-            kind = table.get(getattr(made, choice), Options)
+            kind = table.get(getattr(made, choice), PlugInOptions if choice == "algorithm" else Options)
             made._choice_values[choice] = kind.model_validate(
                 {name: left.pop(name) for name in kind.model_fields if name in left}
             )
@@ -474,6 +477,7 @@ def default_algorithm(given: Mapping[str, object]) -> str:
         or given.get("in_flight", "carry") != "carry"
         or given.get("wire_dtype") not in (None, "fp32")
         or topology in VARYING
+        or is_plug_in(topology)
         or (topology != "complete" and given.get("task") == TIMING)
         or any(name in given and not CHOICE_OPTIONS[name].is_default(given[name]) for name in DPSGDOptions.model_fields)
     )

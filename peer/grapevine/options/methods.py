@@ -170,6 +170,10 @@ class DPSGDOptions(MixingOptions, RandomGraphs):
     pass
 
 
+class PlugInOptions(DPSGDOptions):
+    """The options of every plug-in algorithm. They do not depend on its class, so a config can be validated without importing it."""
+
+
 class MatchaOptions(MixingOptions):
     budget: Budget = 0.5
 
@@ -301,6 +305,7 @@ class RelayOptions(ADPSGDOptions):
         return None
 
 
+#: The table of built-in algorithms, with their options. Each class is in the module of that name in grapevine/protocols/gossip/algorithms.
 METHODS: Mapping[str, type[Options]] = {
     "shared-batch": SharedBatchOptions,
     "ring-all-reduce": RingOptions,

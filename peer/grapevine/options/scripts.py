@@ -25,6 +25,7 @@ from grapevine.options.config import (
     validated,
 )
 from grapevine.options.methods import LocalStepsOptions
+from grapevine.options.plug_ins import is_plug_in
 from grapevine.options.request import (
     MIN_BATCH_NORM,
     MIXING_GRADIENTS,
@@ -337,6 +338,8 @@ def _check_graph(config: Config) -> None:
     """Raise ConfigError for the errors of a method and its graph that can be found without torch. The daemon finds the others."""
     if (sentence := config.method.conflict(config)) is not None:
         raise ConfigError(sentence)
+    if is_plug_in(config.topology):  # its module may import torch
+        return
     graph = config.options_of("topology")
     try:
         if config.topology in VARYING:

@@ -15,6 +15,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.parts import (
     make_accumulator,
     make_algorithm,
@@ -38,7 +39,6 @@ from grapevine.monitoring.report.observation import Observation, consensus_dista
 from grapevine.options.config import TIMING, Config
 from grapevine.options.scenario import Network
 from grapevine.protocols.gossip.algorithm import Optimizer, RoundBroken
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.protocols.gossip.gossip_round import payload_bytes
 from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.device import Device, NoGradients, TaskGradients
@@ -121,7 +121,7 @@ class Simulation:
         self._num_running = config.peers
         self._params = torch.zeros(config.peers, 0)
         self._num_parameters = num_parameters
-        kind, wire = ALGORITHMS[config.algorithm], make_wire(config)
+        kind, wire = algorithm_class(config.algorithm), make_wire(config)
         self._full_bytes = kind.vectors_in_payload * payload_bytes(wire, num_parameters)
         self._num_shards = cache(partial(kind.num_shards, num_elements=num_parameters, wire=wire))
         self._sized = config.task != TIMING

@@ -43,19 +43,27 @@ class Optimizer(Protocol):
 
 @dataclass(slots=True)
 class PeerState:
-    """The state of one peer that an algorithm reads and changes.
+    """The training state of one peer, which an algorithm finds in ``self.state``.
 
-    params [d]: the model of this peer, x_i. It changes in place, and only between two effects.
-    optimizer: applies gradients to `params`. With several local steps the trainer makes the steps instead.
-    batch_size: a full round has batch_size * local_steps samples. With shared batches, it is the size of the batch of all peers together.
-    samples_clock: docs/contributing/architecture.md explains how each algorithm counts it.
-    different_data: whether the peers train on different data, as with --partition shards.
-    weighting, wire, consensus_step: the options --weighting, --wire-dtype and --consensus-step. options: those of this algorithm only.
-    steps_locally: whether the trainer makes the steps and returns a displacement, even if `local_steps` is 1.
-    has_script: whether the trainer is a script. Its optimizer is made for one machine, so a ring of one adds no outer momentum.
-    num_params: how many elements of `params` are parameters. None: all.
-    num_elements: the size of the model in a simulation without gradients, where `params` is empty. None: the size of `params`.
-    learning_rate_factor: returns the factor of the learning-rate schedule for a sample clock."""
+    Attributes:
+        peer: The id of this peer.
+        num_peers: The number of peers in the run.
+        params: The model as a flat float32 vector [d]: parameters first, then float buffers. Update it in place, between two effects.
+        optimizer: Applies gradients to `params`. With local steps or a script, the trainer steps instead.
+        batch_size: The samples in one step of this peer, or the global batch size with shared-batch.
+        weighting: The value of ``--weighting``.
+        samples_clock: The number of samples that the cluster has trained on. It drives the learning-rate schedule.
+        different_data: Whether the data is non-IID, as with ``--partition shards``.
+        local_steps: The optimizer steps in a full round.
+        wire: The codec for ``--wire-dtype``.
+        consensus_step: The value of ``--consensus-step``.
+        options: The options that are specific to this algorithm.
+        steps_locally: Whether the trainer steps the optimizer and returns a displacement, even if `local_steps` is 1.
+        has_script: Whether the trainer is a script. Its optimizer is tuned for one machine, so a ring of one adds no outer momentum.
+        num_params: How many elements of `params` are parameters, or None for all. `num_parameters` is always a number.
+        num_elements: The model size in a timing simulation, where `params` is empty. Otherwise None.
+        learning_rate_factor: Maps a sample clock to the factor of the learning-rate schedule.
+    """
 
     peer: int
     num_peers: int
@@ -97,12 +105,16 @@ class PeerState:
 
 
 class Update(NamedTuple):
-    """The result of one round of one peer.
+    """The result of `Algorithm.round`, from which Grapevine computes metrics and reports.
 
-    accumulated: the samples of this peer that are in the update of the model. dropped: the number of those that it computed in vain.
-    lost: the neighbours whose exchange was dropped, with the reasons. num_received: the number of vectors that were mixed or summed.
-    neighbor_distance: sqrt(mean of ||x_j - x_i||^2) over the received models, before mixing. None if there are none.
-    divisor: the number of batches (weighting `samples`) or of steps (`peers`) by which a sum over all peers was divided."""
+    Attributes:
+        accumulated: The local work that went into the model update.
+        lost: The neighbours whose exchange was dropped, with the reasons.
+        num_received: The number of vectors that were mixed or reduced.
+        neighbor_distance: The root mean square distance to the received models before mixing, or None if there were none.
+        dropped: The number of samples whose gradients were discarded.
+        divisor: The number of batches (weighting ``samples``) or steps (``peers``) by which an all-reduce was divided.
+    """
 
     accumulated: Accumulated
     lost: Mapping[int, str] = MappingProxyType({})
@@ -117,9 +129,14 @@ RoundGenerator: TypeAlias = Effects[Update]
 
 @dataclass(frozen=True, slots=True)
 class ScheduleOptions:
-    """The input of `Algorithm.make_schedule`. own: the options that only this algorithm has.
+    """The input of `Algorithm.make_schedule`.
 
-    varying: the schedule of a topology whose edges change from round to round. `topology` then has the edges of all rounds."""
+    Attributes:
+        topology: The graph. For a time-varying topology, it has the edges of all rounds.
+        seed: The value of ``--seed``.
+        own: The options that are specific to this algorithm.
+        varying: The schedule of a time-varying topology, or None.
+    """
 
     topology: Topology
     seed: int
@@ -147,12 +164,32 @@ def remedy(algorithm: str, needs: str) -> str:
 
 
 class Algorithm(ABC):
-    """A distributed training algorithm, from the view of one peer."""
+    """The base class of all training algorithms. Each peer has one instance.
+
+    Implement `round`, and override the class attributes whose defaults do not fit. Grapevine rejects options that conflict with them.
+    Prefer `GossipAlgorithm` if the peers exchange only their models: it adds compression and rejects corrupt vectors.
+
+    Args:
+        state: The model, optimizer and settings of this peer. Available as ``self.state``.
+
+    Example:
+        D-PSGD with an explicit exchange::
+
+            class Mine(Algorithm):
+                def round(self, plan):
+                    x = self.state.params
+                    exchange = Exchange.swap(plan.neighbors, x) if plan.neighbors else None
+                    done, inbox = yield from accumulate_during(exchange)
+                    self_weight, weights = mixing_weights(plan, inbox.vectors)
+                    mix_(x, self_weight, weights, inbox.vectors)
+                    local_step(self, plan, done)
+                    return Update(done, inbox.lost, len(inbox.vectors))
+    """
 
     name: ClassVar[str]
     delivery: ClassVar[Delivery] = Delivery.EDGE_ATOMIC
-    #: Whether peers send their vectors after they have closed the round. Otherwise a vector proves only that the round before is closed.
-    sends_after_close: ClassVar[bool]
+    #: Whether a peer sends only after `Accumulate` ended. Its neighbours then infer from the vector that it closed the round.
+    sends_after_close: ClassVar[bool] = False
 
     #: Whether all peers make the same step, with the mean gradient or the mean displacement of all peers.
     sums_gradients: ClassVar[bool] = False
@@ -182,7 +219,7 @@ class Algorithm(ABC):
     #: Whether the algorithm converges on a topology whose edges change from round to round (topology/grapevine_topology/varying.py).
     supports_varying_topology: ClassVar[bool] = False
 
-    #: Whether each step must be plain SGD, x <- x - eta g.
+    #: Whether the algorithm needs raw gradients and plain SGD steps. This rules out scripts, local steps and other optimizers.
     plain_sgd: ClassVar[bool] = False
 
     #: Whether the trainer makes the optimizer steps even with --local-steps 1. Then `Accumulated.displacement` is never None.
@@ -206,19 +243,41 @@ class Algorithm(ABC):
 
     @classmethod
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
-        """Return the neighbours and mixing weights of all rounds. Raises TopologyError if the topology or the options do not suit.
+        """Choose the neighbours and mixing weights of all rounds.
 
-        The default suits algorithms that converge with all symmetric, doubly stochastic mixing weights."""
+        Args:
+            options: The topology and the seed of the run.
+
+        Returns:
+            The schedule. The default uses the symmetric, doubly stochastic mixing matrices of the topology.
+
+        Raises:
+            TopologyError: If the algorithm does not support the topology.
+        """
         return FixedSchedule(options.topology) if options.varying is None else options.varying
 
     @abstractmethod
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        """Run one round, as a generator of effects. Raises RoundBroken if the link to a necessary peer is lost."""
+        """Run one round: compute gradients once, communicate, and update ``self.state.params`` in place.
+
+        Args:
+            plan: The neighbours and mixing weights of this peer in this round.
+
+        Returns:
+            A generator that yields effects, such as `Accumulate` and `Exchange`, receives their results, and returns an `Update`.
+
+        Raises:
+            RoundBroken: If the algorithm can't continue without a lost peer. Gossip algorithms skip that neighbour instead.
+        """
 
     def edges(self) -> Mapping[Any, Any]:
-        """Return the state that this peer has for each of its neighbours, as nested dicts and lists of tensors and numbers.
+        """Return the state that is valid only for this peer, such as replicas of its neighbours' models.
 
-        Each neighbour has the counterpart of this state. So a peer can use the state after a restart, but a new peer can't."""
+        The peer restores it from its own checkpoint. Unlike `saved_attributes`, a joining peer does not copy it.
+
+        Returns:
+            Nested dicts and lists of tensors and numbers.
+        """
         return {}
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:  # noqa: B027, most algorithms have none
@@ -296,9 +355,17 @@ def apply_own(algorithm: Algorithm, done: Accumulated) -> None:
 
 
 def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[float, dict[int, float]]:
-    """Return (the weight of this peer, the weights of the received vectors).
+    """Return the mixing weights for the exchanges that succeeded.
 
-    After a failed exchange, both peers add the weight of the other one to their own. So the matrix stays doubly stochastic."""
+    After a dropped exchange, both peers add the edge's weight to their self-weight, so the matrix stays doubly stochastic.
+
+    Args:
+        plan: The plan of this round.
+        received: The received vectors, by sender.
+
+    Returns:
+        The self-weight, and the weight of each sender.
+    """
     kept = {j: w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j in received}
     if len(kept) == len(plan.neighbors):
         return plan.self_weight, kept
@@ -307,9 +374,16 @@ def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[flo
 
 
 def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vectors: Mapping[int, Tensor]) -> None:
-    """Replace params [d] by self_weight * params + sum over j of weights[j] * vectors[j], in pieces that fit into the cache.
+    """Replace a vector by its weighted average with other vectors, in place and in cache-sized pieces.
 
-    The terms are added in the order of the peer numbers, so the result does not depend on the order of arrival."""
+    The terms are added in the order of the peer ids, so the result does not depend on the order of arrival.
+
+    Args:
+        params: The vector [d] to update.
+        self_weight: The weight of `params`.
+        weights: The weight of each sender.
+        vectors: The vector [d] of each sender.
+    """
     order = sorted(vectors)
     for start, stop in pieces(params.numel()):
         piece = params[start:stop].mul_(self_weight)

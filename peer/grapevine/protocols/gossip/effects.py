@@ -27,10 +27,12 @@ from torch import Tensor
 
 @dataclass(frozen=True, slots=True)
 class Accumulate:
-    """Effect: add up the gradients of one chunk after the other, until the closing policy ends the round.
+    """An effect that accumulates gradients over micro-batches until the closing policy ends the round. Its result is `Accumulated`.
 
-    computes: False for a peer that only waits. Its batch counts as finished when all other peers have closed the round.
-    keeps_open: the answer is empty, and the batch of the trainer stays open until `FinishStep`."""
+    Attributes:
+        computes: False for a peer that only waits. Its batch counts as finished when all other peers have closed the round.
+        keeps_open: If True, the result is empty, and the trainer's batch stays open until `FinishStep`.
+    """
 
     computes: bool = True
     keeps_open: bool = False
@@ -88,13 +90,16 @@ class MoreRows:
 
 
 class Exchange(NamedTuple):
-    """Effect: send a vector to some peers, and receive a vector from some peers.
+    """An effect that sends vectors to peers and receives vectors from them. Its result is an `Inbox`. `swap` builds the usual case.
 
-    phase: the number of this exchange within the round.
-    send[j] [k]: the vector for peer j. It must not change before the answer. receive[j]: the number of elements that peer j sends.
-    atomic: whether the exchange with a neighbour counts only if both peers have received the vector of the other one.
-    dtype: the type of all vectors of this exchange: float32, or uint8 if they are encoded (wire/compression.py).
-    buffers[j]: the memory for the vector of peer j. A failed exchange leaves a part of the vector in it, so atomic ones have no buffers."""
+    Attributes:
+        phase: The number of this exchange within the round, counted from 0.
+        send: The flat vector for each peer. It must not change until the exchange ends.
+        receive: The number of elements that each peer sends.
+        atomic: Whether an exchange counts only if both peers received the other's vector.
+        dtype: The type of all vectors: float32, or uint8 if they are encoded.
+        buffers: Receive buffers, by peer. A failed exchange leaves partial data in them, so atomic exchanges have none.
+    """
 
     phase: int
     send: Mapping[int, Tensor]
@@ -182,13 +187,19 @@ Effect: TypeAlias = (
 
 
 class Accumulated(NamedTuple):
-    """The gradients that the trainer has computed in a round. The tensors are valid until the next round closes.
+    """The local work of one round. The tensors are valid until the next round closes.
 
-    grad_sum [d]: the sum of the gradients of all samples. For float buffers, such as the running means of BatchNorm, it contains their
-    change with the opposite sign, because a step subtracts it. Empty if the trainer made the optimizer steps itself.
-    loss_sum: the sum of the training losses of the samples. staleness: that of each chunk. close_reason: a `CloseReason`.
-    displacement [d]: 0 if the trainer finished nothing. None if the algorithm makes the steps.
-    closed_at: when the trainer ended, in seconds on the host's clock."""
+    Attributes:
+        grad_sum: The sum of the per-sample gradients [d]. For float buffers, such as BatchNorm statistics, it holds their negated change.
+            Empty if the trainer stepped the optimizer itself.
+        num_samples: The number of finished samples. A straggler may have 0.
+        num_chunks: The number of finished micro-batches.
+        loss_sum: The sum of the per-sample training losses.
+        staleness: The staleness of each micro-batch, in model updates.
+        close_reason: Why the round closed.
+        displacement: With a script or local steps, the change of the model [d] by the trainer's optimizer steps. Otherwise None.
+        closed_at: When the trainer stopped, in seconds on the peer's clock.
+    """
 
     grad_sum: Tensor
     num_samples: int
@@ -221,7 +232,12 @@ class View:
 
 
 class Inbox(NamedTuple):
-    """vectors: the received ones, by sender. lost: the peers whose exchange was dropped, with the reasons."""
+    """The result of an `Exchange`.
+
+    Attributes:
+        vectors: The received vectors, by sender.
+        lost: The peers whose exchange was dropped, with the reasons.
+    """
 
     vectors: Mapping[int, Tensor]
     lost: Mapping[int, str] = MappingProxyType({})

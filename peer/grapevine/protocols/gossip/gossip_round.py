@@ -99,7 +99,25 @@ def payload_bytes(wire: WireFormat, d: int) -> int:
 
 
 class GossipAlgorithm(Algorithm):
-    """The base of the algorithms in which peers average their models with those of their neighbours."""
+    """The base class of algorithms in which peers average their models with their neighbours.
+
+    Build `round` from `local_step` and `mix_with_neighbors`, or delegate to `gossip_round` or `adapt_then_combine`. These helpers apply
+    ``--wire-dtype``, tolerate dropped exchanges, and reject outliers and non-finite models.
+
+    Args:
+        state: The model, optimizer and settings of this peer. Available as ``self.state``.
+
+    Example:
+        Average only in every fourth round::
+
+            class Periodic(GossipAlgorithm):
+                def round(self, plan):
+                    done = yield Accumulate()
+                    local_step(self, plan, done)
+                    if plan.round % 4:
+                        return Update(done)
+                    return (yield from mix_with_neighbors(self, plan, done))
+    """
 
     wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32", "bf16", "fp16", "int8", "top-k")
 
@@ -118,12 +136,20 @@ class GossipAlgorithm(Algorithm):
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Compute a gradient, and meanwhile exchange models with the neighbours. Then average the models, and apply the gradient.
+    """Run a round of D-PSGD: exchange models while computing the gradient, then average them and apply the gradient.
 
     Many local steps can remove the whole difference between two models. Mixing the models from before these steps removes it again, so it
-    changes its sign and can grow. With local steps, W is therefore replaced by (I + W) / 2, which has no negative eigenvalues."""
+    changes its sign and can grow. With local steps, W is therefore replaced by (I + W) / 2, which has no negative eigenvalues.
+
+    Args:
+        algorithm: The algorithm of this peer.
+        plan: The neighbours and mixing weights of this round.
+
+    Returns:
+        A generator for ``yield from``, whose result is the `Update` of the round.
+    """
     if algorithm.state.local_steps > 1:
-        plan = plan._replace(weights=tuple(each / 2 for each in plan.weights), self_weight=(1 + plan.self_weight) / 2)
+        plan = plan.lazy()
     exchange = algorithm.mixing.exchange(plan) if plan.neighbors else None
     done, inbox = yield from accumulate_during(exchange)
     update = algorithm.mixing.mix_(plan, inbox, done)
@@ -134,7 +160,15 @@ def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
 def accumulate_during(
     exchange: Exchange | Gather | None, *, computes: bool = True
 ) -> Effects[tuple[Accumulated, Inbox]]:
-    """Compute gradients during an exchange, and return the results of both. exchange: None if the peer has no neighbours in this round."""
+    """Overlap the gradient computation with an exchange.
+
+    Args:
+        exchange: The exchange, or None if the peer has no neighbours in this round.
+        computes: False for a peer that only waits for the round to close.
+
+    Returns:
+        A generator for ``yield from``, whose result is the pair of `Accumulated` and `Inbox`.
+    """
     if exchange is None:
         return (yield Accumulate(computes)), Inbox({})
     done, inbox = yield Both(Accumulate(computes), exchange)
@@ -142,19 +176,42 @@ def accumulate_during(
 
 
 def adapt_then_combine(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Apply the gradient, and only then exchange and average: x_i(k+1) = sum_j W_ij (x_j(k) - lr * g_j(k))."""
+    """Run a round that steps first and averages afterwards: ``x_i(k+1) = sum_j W_ij (x_j(k) - lr * g_j(k))``.
+
+    Args:
+        algorithm: The algorithm of this peer.
+        plan: The neighbours and mixing weights of this round.
+
+    Returns:
+        A generator for ``yield from``, whose result is the `Update` of the round.
+    """
     done: Accumulated = yield Accumulate()
     local_step(algorithm, plan, done)
     return (yield from mix_with_neighbors(algorithm, plan, done))
 
 
 def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None:
-    """Apply the gradient or the displacement of this peer to its model, and advance the sample clock."""
+    """Apply this peer's gradient or displacement to its model, and advance the learning-rate schedule.
+
+    Args:
+        algorithm: The algorithm of this peer.
+        plan: The neighbours and mixing weights of this round.
+        done: The result of `Accumulate`.
+    """
     algorithm.state.end_round(plan.round)
     apply_own(algorithm, done)
 
 
 def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumulated) -> RoundGenerator:
-    """Exchange models with the neighbours of this round, and replace the model of this peer by the weighted average."""
+    """Exchange models with the neighbours, and replace this peer's model by the weighted average. Call it at most once per round.
+
+    Args:
+        algorithm: The algorithm of this peer.
+        plan: The neighbours and mixing weights of this round.
+        done: The result of `Accumulate`.
+
+    Returns:
+        A generator for ``yield from``, whose result is the `Update` of the round.
+    """
     inbox: Inbox = (yield algorithm.mixing.exchange(plan)) if plan.neighbors else Inbox({})
     return algorithm.mixing.mix_(plan, inbox, done)

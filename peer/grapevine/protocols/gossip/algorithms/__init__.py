@@ -1,43 +1,27 @@
-"""All training algorithms, by their name in the option `--algorithm`."""
+"""The built-in training algorithms. `METHODS` in grapevine/options/methods.py lists their names, and each has a module of that name."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from importlib import import_module
 
+from grapevine.options.methods import METHODS
 from grapevine.protocols.gossip.algorithm import Algorithm
-from grapevine.protocols.gossip.algorithms.ad_psgd import ADPSGD
-from grapevine.protocols.gossip.algorithms.al_dsgd import ALDSGD
-from grapevine.protocols.gossip.algorithms.async_sgd import AsyncSGD
-from grapevine.protocols.gossip.algorithms.choco_sgd import ChocoSGD
-from grapevine.protocols.gossip.algorithms.diloco import DiLoCo
-from grapevine.protocols.gossip.algorithms.dpsgd import DPSGD
-from grapevine.protocols.gossip.algorithms.gradient_tracking import GradientTracking
-from grapevine.protocols.gossip.algorithms.matcha import Matcha
-from grapevine.protocols.gossip.algorithms.noloco import NoLoCo
-from grapevine.protocols.gossip.algorithms.qg_dsgdm import QGDSGDm
-from grapevine.protocols.gossip.algorithms.relay import RelaySGD
-from grapevine.protocols.gossip.algorithms.ring_all_reduce import RingAllReduce
-from grapevine.protocols.gossip.algorithms.shared_batch import SharedBatch
-from grapevine.protocols.gossip.algorithms.slowmo import SlowMo
-from grapevine.protocols.gossip.algorithms.sync_sgd import SyncSGD
 
-ALGORITHMS: Mapping[str, type[Algorithm]] = {
-    cls.name: cls
-    for cls in (
-        SharedBatch,
-        RingAllReduce,
-        DPSGD,
-        Matcha,
-        SlowMo,
-        DiLoCo,
-        NoLoCo,
-        QGDSGDm,
-        GradientTracking,
-        ChocoSGD,
-        ALDSGD,
-        SyncSGD,
-        AsyncSGD,
-        ADPSGD,
-        RelaySGD,
-    )
-}
+
+def _built_in(name: str) -> type[Algorithm]:
+    module = import_module(f"{__name__}.{name.replace('-', '_')}")
+    classes = [each for each in vars(module).values() if isinstance(each, type) and issubclass(each, Algorithm)]
+    (found,) = (each for each in classes if vars(each).get("name") == name)
+    return found
+
+
+ALGORITHMS: Mapping[str, type[Algorithm]] = {name: _built_in(name) for name in METHODS}
+globals().update({each.__name__: each for each in ALGORITHMS.values()})  # earlier releases exported the classes here
+
+
+def traits_of(name: str) -> type[Algorithm]:
+    """Return a class with the `has_rounds`, `shares_batches` and `has_parameter_server` of an algorithm, without importing a plug-in.
+
+    Every plug-in has the values of the base class."""
+    return ALGORITHMS.get(name, Algorithm)

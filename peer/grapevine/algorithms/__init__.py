@@ -1,0 +1,48 @@
+"""Base classes and building blocks for your own decentralized training algorithm.
+
+Subclass `GossipAlgorithm`, implement `round`, and select the class with ``--algorithm module:Class``. The same class runs in the simulator
+and on real peers, for tasks and for scripts.
+"""
+
+from grapevine.protocols.gossip.algorithm import (
+    Algorithm,
+    Optimizer,
+    PeerState,
+    RoundGenerator,
+    ScheduleOptions,
+    Update,
+    mix_,
+    mixing_weights,
+)
+from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Exchange, Inbox
+from grapevine.protocols.gossip.gossip_round import (
+    GossipAlgorithm,
+    accumulate_during,
+    adapt_then_combine,
+    gossip_round,
+    local_step,
+    mix_with_neighbors,
+)
+from grapevine_topology import RoundPlan
+
+__all__ = [
+    "Accumulate",
+    "Accumulated",
+    "Algorithm",
+    "Exchange",
+    "GossipAlgorithm",
+    "Inbox",
+    "Optimizer",
+    "PeerState",
+    "RoundGenerator",
+    "RoundPlan",
+    "ScheduleOptions",
+    "Update",
+    "accumulate_during",
+    "adapt_then_combine",
+    "gossip_round",
+    "local_step",
+    "mix_",
+    "mix_with_neighbors",
+    "mixing_weights",
+]

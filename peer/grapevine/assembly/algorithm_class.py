@@ -1,0 +1,113 @@
+"""Find the class for a value of --algorithm, and report mistakes in plug-in algorithms as errors of the user's code."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Generator
+from contextlib import closing
+from functools import cache, partial
+from typing import Any, get_args
+
+from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors
+from grapevine.options.methods import METHODS, PlugInOptions
+from grapevine.protocols.gossip.algorithm import (
+    Algorithm,
+    PeerState,
+    RoundBroken,
+    RoundGenerator,
+    ScheduleOptions,
+    Update,
+)
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.effects import Effect
+from grapevine.protocols.gossip.gossip_round import GossipAlgorithm
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine_topology import RoundPlan, Schedule
+
+_EFFECTS = get_args(Effect)
+
+
+def algorithm_class(name: str) -> type[Algorithm]:
+    """Return a built-in algorithm, or import the plug-in `module:Class`, which the local user must have named. Raise ConfigError."""
+    return ALGORITHMS[name] if name in ALGORITHMS else _load(name)
+
+
+@cache
+def _load(spec: str) -> type[Algorithm]:
+    plug_in: Any = load_class("--algorithm", spec, Algorithm, "grapevine.algorithms")
+    if problem := _problem_of(plug_in):
+        raise ConfigError(f"--algorithm: {spec} {problem}")
+
+    class CheckedPlugIn(plug_in):  # type: ignore[misc]
+        name = spec
+
+        def __init__(self, state: PeerState) -> None:
+            with reporting_errors("--algorithm", spec, "in __init__(state)"):
+                super().__init__(state)
+                if not hasattr(self, "outliers"):
+                    raise TypeError("it must call super().__init__(state)")
+                for attribute in self.saved_attributes:
+                    if not hasattr(self, attribute):
+                        raise TypeError(f"it must set {attribute!r}, which is in saved_attributes")
+
+        @classmethod
+        def make_schedule(cls, options: ScheduleOptions) -> Schedule:
+            with reporting_errors("--algorithm", spec, "in make_schedule()"):
+                schedule = super().make_schedule(options)
+                if not isinstance(schedule, Schedule):
+                    raise TypeError(f"it must return a Schedule, not {type(schedule).__name__}")
+                return schedule
+
+        def round(self, plan: RoundPlan) -> RoundGenerator:
+            try:
+                return (yield from _checked_round(partial(super().round, plan)))
+            except RoundBroken:
+                raise
+            except Exception as error:
+                message = f"--algorithm: {spec} failed in round {plan.round}: {describe_error(spec, error)}"
+                raise Fatal(ExitCode.CONFIG, message) from error
+
+    CheckedPlugIn.__name__ = plug_in.__name__  # Python's own error messages contain this name
+    return CheckedPlugIn
+
+
+def _problem_of(plug_in: type[Algorithm]) -> str | None:
+    """Return why a class can't be a plug-in, or None."""
+    if inspect.isabstract(plug_in):
+        return f"must implement {', '.join(sorted(plug_in.__abstractmethods__))}()"
+    for trait in ("has_rounds", "shares_batches", "has_parameter_server"):
+        if getattr(plug_in, trait) != getattr(Algorithm, trait):
+            return f"sets {trait} = {getattr(plug_in, trait)}, which only built-in algorithms support"
+    for name, built_in in ALGORITHMS.items():
+        if issubclass(plug_in, built_in) and not issubclass(PlugInOptions, METHODS[name]):
+            return f"extends {name}, whose options a plug-in does not have; subclass GossipAlgorithm instead"
+    if not plug_in.wire_dtypes or not set(plug_in.wire_dtypes) <= set(GossipAlgorithm.wire_dtypes):
+        return f"has wire_dtypes = {plug_in.wire_dtypes!r}; use a tuple with some of {GossipAlgorithm.wire_dtypes}"
+    return None
+
+
+def _checked_round(start: Callable[[], object]) -> RoundGenerator:
+    """Run a round of a plug-in. Raise TypeError unless it is a generator that yields effects and returns an `Update`."""
+    generator = start()
+    if not isinstance(generator, Generator):
+        raise TypeError(f"round() must be a generator or return one, but it returned {type(generator).__name__}")
+    answer = None
+    with closing(generator):
+        while True:
+            try:
+                effect = generator.send(answer)
+            except StopIteration as end:
+                result = end.value
+                break
+            if not isinstance(effect, _EFFECTS):
+                raise TypeError(
+                    f"round() must yield effects such as Accumulate(), not {effect!r:.60}; call helpers with `yield from`"
+                )
+            answer = yield effect
+    if not isinstance(result, Update):
+        raise TypeError(
+            f"round() must return an Update, not {type(result).__name__}; call helpers with `return (yield from ...)`"
+        )
+    if answer is None:
+        raise TypeError("round() must compute gradients; yield Accumulate()")
+    return result

@@ -1,0 +1,84 @@
+"""Import plug-in classes, and build plug-in topologies. This module avoids torch, so `grapevine plan` starts quickly."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from importlib import import_module
+from typing import Any
+
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.user_modules import searched_first
+from grapevine_topology import Topology, TopologyError
+from grapevine_topology.custom import from_rounds
+from grapevine_topology.suggestion import suggest
+from grapevine_topology.varying import PeriodicSchedule
+
+
+def describe_error(spec: str, error: BaseException) -> str:
+    """Return an exception as one line, with the last position in the module of the plug-in `spec`."""
+    where = ""
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        if frame.f_globals.get("__name__") == spec.partition(":")[0]:
+            where = f" ({frame.f_code.co_filename}, line {line})"
+    return f"{type(error).__name__}: {' '.join(str(error).split())}{where}"
+
+
+@contextmanager
+def reporting_errors(option: str, spec: str, action: str) -> Iterator[None]:
+    """Convert an exception in the code of a plug-in to a ConfigError that names the option, the plug-in and the action."""
+    try:
+        yield
+    except (ConfigError, TopologyError):
+        raise
+    except (Exception, SystemExit) as error:
+        raise ConfigError(f"{option}: {spec} failed {action}: {describe_error(spec, error)}") from error
+
+
+def load_class(option: str, spec: str, base: type, public_module: str) -> Any:
+    """Import and return a plug-in class. The current folder is searched first, as with `python -m`.
+
+    Args:
+        option: The flag that names the class, for error messages.
+        spec: `module:Class`. It must come from the local user.
+        base: The required base class.
+        public_module: The module from which users import `base`.
+
+    Raises:
+        ConfigError: If the import fails, or the module has no such subclass of `base`.
+    """
+    module_name, _, class_name = spec.partition(":")
+    if module_name.endswith(".py") or not all(module_name.split(".")) or not class_name.isidentifier():
+        raise ConfigError(
+            f"{option}: {spec!r} is not module:Class; for the class Mine in lab/ideas.py, write lab.ideas:Mine"
+        )
+    folder = os.getcwd()
+    with reporting_errors(option, spec, "on import"), searched_first(folder):
+        try:
+            module = import_module(module_name)
+        except ModuleNotFoundError as error:
+            if not f"{module_name}.".startswith(f"{error.name}."):
+                raise
+            raise ConfigError(
+                f"{option}: there is no module {module_name!r} in {folder} or on the Python path; every host needs a copy of it"
+            ) from None
+    found = getattr(module, class_name, None)
+    if found is None:
+        names = [name for name, value in vars(module).items() if inspect.isclass(value) and issubclass(value, base)]
+        hint = suggest(class_name, names) if names else f"define it as a subclass of {public_module}.{base.__name__}"
+        raise ConfigError(f"{option}: module {module_name!r} has no class {class_name!r}; {hint}")
+    if not inspect.isclass(found) or not issubclass(found, base):
+        raise ConfigError(f"{option}: {spec} must be a subclass of {public_module}.{base.__name__}")
+    return found
+
+
+@lru_cache(maxsize=8)
+def load_topology(spec: str, num_peers: int, seed: int) -> Topology | PeriodicSchedule:
+    """Return the graph of a plug-in topology, or its schedule if it is time-varying. Raise ConfigError or TopologyError."""
+    plug_in = load_class("--topology", spec, Topology, "grapevine.topology")
+    with reporting_errors("--topology", spec, f"for {num_peers} peers"):
+        return from_rounds(spec, num_peers, plug_in.make_rounds(num_peers, seed))

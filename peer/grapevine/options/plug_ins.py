@@ -1,0 +1,47 @@
+"""Recognize plug-ins (`module:Class`) in options, and refuse those that the local user did not name.
+
+Validating a config never imports a plug-in, so the options of a remote peer or a checkpoint are safe to parse. Only grapevine/assembly
+imports plug-ins, when it builds the parts of a local run.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from typing import Final
+
+from grapevine.system.exit_codes import ConfigError
+
+PLUG_IN_OPTIONS: Final = ("algorithm", "topology")
+
+
+def is_plug_in(value: object) -> bool:
+    """Return whether a value of --algorithm or --topology names a class, rather than a built-in choice or a topology file."""
+    if not isinstance(value, str) or ":" not in value or value.endswith(".json"):
+        return False
+    return "/" not in value or ".py:" in value  # the loader explains why path/file.py:Class is invalid
+
+
+def check_named_locally(remote: Mapping[str, object], local: Mapping[str, object]) -> None:
+    """Check that the local user named exactly the plug-ins of a run. Call this before adopting any options from a peer.
+
+    Args:
+        remote: The options of the run, as a peer sent them.
+        local: The options that the local user set.
+
+    Raises:
+        ConfigError: If the plug-ins differ.
+    """
+    missing = []
+    for name in PLUG_IN_OPTIONS:
+        theirs, ours = remote.get(name), local.get(name)
+        if theirs == ours:
+            continue
+        if is_plug_in(theirs):
+            missing += [f"--{name}", str(theirs)]
+        elif is_plug_in(ours):
+            raise ConfigError(
+                f"--{name}: the run uses {theirs or 'the default'}, not {ours}; use the same {name} on all hosts"
+            )
+    if missing:
+        raise ConfigError(f"the run uses plug-in code; to allow it on this host, add {shlex.join(missing)}")

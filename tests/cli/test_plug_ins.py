@@ -1,0 +1,230 @@
+"""Tests plug-in algorithms and topologies in all commands, their error messages, and that only the local user can load them."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from grapevine.algorithms import Algorithm, GossipAlgorithm
+from grapevine.assembly import algorithm_class
+from grapevine.assembly.parts import make_schedule
+from grapevine.assembly.plug_ins import load_topology
+from grapevine.launch.slots.start import Place, take_slot
+from grapevine.options.config import SCRIPT, validated
+from grapevine.security.keyring import new_keyring
+from grapevine.system.exit_codes import ConfigError
+from grapevine_topology import Schedule
+from tests.conftest import Grapevine
+from tests.launch.test_join import answer
+from tests.ports import free_address
+from tests.script.gossip.runs import check_same_model, run_local
+from tests.script.machines import Start, machines
+
+GUIDE = (Path(__file__).parents[2] / "docs/guides/plug-ins.md").read_text()
+BOTH = ("--algorithm", "mine:Periodic", "--topology", "mine:Path")
+SIMULATE = ("simulate", "--peers", "4", "--max-rounds", "5")
+HEADER = "from grapevine.algorithms import *\nfrom grapevine.topology import *\nopen('imported', 'w').close()\n"
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Start]:
+    with machines(tmp_path) as start:
+        yield start
+
+
+@pytest.fixture(autouse=True)
+def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Write the classes of the guide to mine.py in the current folder. Importing it creates the file `imported`."""
+    path = tmp_path / "mine.py"
+    path.write_text(HEADER + "".join(re.findall(r"```python\n(.+?)```", GUIDE, re.DOTALL)))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    yield path
+    sys.modules.pop("mine", None)
+    algorithm_class._load.cache_clear()
+    load_topology.cache_clear()
+
+
+@pytest.mark.parametrize(
+    "words", [BOTH, (*BOTH, "--wire-dtype", "int8", "--local-steps", "2"), ("--topology", "mine:EvenOdd")]
+)
+def test_the_classes_of_the_guide_train(grapevine: Grapevine, words: tuple[str, ...]) -> None:
+    done = grapevine(*SIMULATE, *words)
+    assert done.code == 0, done.err
+    assert Path("imported").exists()
+
+
+@pytest.mark.parametrize("base", [Algorithm, GossipAlgorithm, Schedule])
+def test_the_examples_in_docstrings_train(grapevine: Grapevine, module: Path, base: type) -> None:
+    code = textwrap.dedent(str(inspect.getdoc(base)).partition("::\n")[2])
+    module.write_text(HEADER + re.sub(r"class \w+", "class Mine", code))
+    done = grapevine(*SIMULATE, "--algorithm", "mine:Mine")
+    assert done.code == 0, done.err
+
+
+def test_plan_shows_plug_in_topologies(grapevine: Grapevine) -> None:
+    static, varying = (
+        json.loads(grapevine("plan", "--json", "--peers", "3", "--topology", name).out)
+        for name in ("mine:Path", "mine:EvenOdd")
+    )
+    assert static["spectral_gap"] == pytest.approx(0.4)
+    assert varying["rounds"] == [[[0, 1, 0.5]], [[1, 2, 0.5]]]
+    assert varying["rounds_to_consensus"] is None
+
+
+def test_the_default_algorithm_does_not_silently_ignore_weights(grapevine: Grapevine) -> None:
+    Path("edges.json").write_text("[[0, 1, 0.1], [1, 2, 0.2], [2, 3, 0.3]]")
+    assert "add --algorithm dpsgd" in grapevine(*SIMULATE, "--topology", "edges.json").err
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "message"),
+    [
+        ("--algorithm lab/mine.py:Periodic", "", "is not module:Class"),
+        ("--algorithm absent:Periodic", "", "there is no module 'absent'"),
+        ("--algorithm mine:Periodik", "", "no class 'Periodik'.*Periodic"),
+        ("--algorithm mine:Periodic", "import absent", r"on import: ModuleNotFoundError.*mine.py, line \d+"),
+        ("--algorithm mine:Periodic", "def", r"SyntaxError.*mine.py, line \d+"),
+        ("--algorithm mine:Periodic", "raise SystemExit", "on import: SystemExit"),
+        ("--algorithm mine:Path", "", "subclass of grapevine.algorithms.Algorithm"),
+        ("--algorithm mine:Algorithm", "", "must implement round"),
+        ("--algorithm mine:Matcha", "from grapevine.protocols.gossip.algorithms import Matcha", "extends matcha"),
+        ("--algorithm mine:Periodic --topology mine:EvenOdd", "", "set supports_varying_topology"),
+        ("--algorithm mine:Periodic --local-steps 2", "Periodic.plain_sgd = True", "gradient of every step"),
+        ("--algorithm matcha --topology mine:EvenOdd", "", "matcha needs a fixed graph"),
+        ("--algorithm shared-batch --topology mine:Path", "", "--topology: shared-batch"),
+        ("--topology mine:Periodic", "", "subclass of grapevine.topology.Topology"),
+        ("--topology mine:Topology", "", "must implement the classmethod make_edges"),
+        ("--topology mine:Path", "Path.make_edges = lambda n, seed: 1 / 0", "for 4 peers: ZeroDivisionError"),
+        *(
+            ("--algorithm mine:Bad", f"class Bad(Periodic):\n    {body}", message)
+            for body, message in [
+                ("has_rounds = False", "only built-in algorithms"),
+                ("wire_dtypes = 'fp32'", "use a tuple"),
+                ("saved_attributes = ('m',)", "must set 'm'"),
+                ("def __init__(self, state): pass", "must call super"),
+                ("def make_schedule(options): pass", "must return a Schedule"),
+                ("def round(self, plan): pass", "must be a generator"),
+                ("def round(self, plan): yield Accumulate", "must yield effects"),
+                ("def round(self, plan): yield Accumulate()", "must return an Update"),
+                ("period = 0", r"in round 0: ZeroDivisionError.*mine.py, line \d+"),
+            ]
+        ),
+    ],
+)
+def test_a_mistake_is_explained(grapevine: Grapevine, module: Path, words: str, code: str, message: str) -> None:
+    module.write_text(module.read_text() + code)
+    done = grapevine(*SIMULATE, "--task", "timing", *words.split())
+    assert done.code == 2, done.err
+    assert re.search(message, done.err), done.err
+
+
+def test_a_script_cannot_use_a_plug_in_that_needs_gradients(module: Path) -> None:
+    module.write_text(module.read_text() + "Periodic.plain_sgd = True")
+    with pytest.raises(ConfigError, match="a script steps its own optimizer"):
+        make_schedule(validated({"task": SCRIPT, "algorithm": "mine:Periodic"}))
+
+
+def test_checking_the_options_of_a_script_does_not_import_torch() -> None:
+    code = (
+        "import sys; from grapevine.options.scripts import read_options;"
+        "read_options({'algorithm': 'mine:Periodic', 'topology': 'mine:Path'}).request(['127.0.0.1:0'], total=2);"
+        "assert 'torch' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("task", ["digits", SCRIPT])
+@pytest.mark.parametrize("option", ["algorithm", "topology"])
+@pytest.mark.parametrize("local", [None, "mine:Other"])
+def test_a_peer_cannot_choose_a_plug_in(task: str, option: str, local: str | None) -> None:
+    address = free_address()
+    invitation = answer(new_keyring(), task=task, **{option: "mine:Theirs"})
+    invitation.invitation.addresses[:] = [address, "", ""]
+    with pytest.raises(ConfigError, match=f"add --{option} mine:Theirs"):
+        take_slot(
+            address, invitation, set(), {option: local} if local else {}, Place(address) if task == SCRIPT else None
+        )
+    assert not Path("imported").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_only_commands_that_name_a_plug_in_import_it(machine: Start, grapevine: Grapevine) -> None:
+    addresses = [free_address() for _ in range(3)]
+    options = [
+        "--peers",
+        "3",
+        "--min-peers",
+        "2",
+        "--chunk-seconds",
+        "0.01",
+        *(f"--address={each}" for each in addresses),
+    ]
+    peers = [machine("grapevine", "peer", *BOTH, *options, "--peer", str(peer)) for peer in (0, 1)]
+    for peer in peers:
+        peer.wait_for("peers are ready")
+    Path("imported").unlink()
+
+    for words in (["status"], ["top", "--once"], ["export", "--save", "model.safetensors"], ["invite"]):
+        done = grapevine(*words, addresses[0])
+        assert done.code == 0, done.err
+    assert " ".join(BOTH) in done.out
+    assert " ".join(BOTH) in machine("grapevine", "join", addresses[0]).finish(2)
+    assert not Path("imported").exists()
+
+    machine("grapevine", "join", addresses[0], *BOTH).wait_for("all 3 peers are ready")
+    assert Path("imported").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_checkpoint_does_not_load_its_plug_ins(machine: Start) -> None:
+    up = ("grapevine", "up", "--peers", "2", "--checkpoint", "saved", "--save", "none")
+    machine(*up, *BOTH, "--max-rounds", "5").finish()
+    Path("imported").unlink()
+    machine("grapevine", "export", "saved", "--save", "model.safetensors").finish()
+    machine(*up, "--algorithm", "dpsgd", "--max-rounds", "10").finish()
+    assert not Path("imported").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_script_trains_with_plug_ins(machine: Start, tmp_path: Path) -> None:
+    check_same_model(run_local(machine, tmp_path, 2, " ".join(BOTH)))
+
+
+LOOP = """
+import sys, torch, grapevine
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with grapevine.join(model, optimizer, sys.argv[1], peers=2, algorithm="mine:Loud", topology="mine:Path", closing="barrier"):
+    for x in torch.utils.data.DataLoader(torch.ones(40, 2), 2):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+"""
+LOUD = """
+class Loud(Periodic):
+    def round(self, plan):
+        print("weights", plan.weights, flush=True)
+        return super().round(plan)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_loop_joins_with_a_plug_in_that_prints(machine: Start, module: Path) -> None:
+    module.write_text(module.read_text() + LOUD)
+    Path("loop.py").write_text(LOOP)
+    address = free_address()
+    for loop in [machine("loop.py", address) for _ in range(2)]:
+        assert "weights (0.4,)" in loop.finish()

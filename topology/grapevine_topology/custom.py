@@ -1,0 +1,50 @@
+"""Validate the edges that a plug-in topology returns, and convert them to a graph or a periodic schedule."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from grapevine_topology.graph import Edge, Topology, TopologyError, WeightedEdge, check_mixing, edge_weights, parse_edge
+from grapevine_topology.varying import PeriodicSchedule
+
+
+def from_rounds(name: str, num_peers: int, rounds: object) -> Topology | PeriodicSchedule:
+    """Return a static graph for one round of edges, or a schedule that repeats several rounds.
+
+    Args:
+        name: The name of the topology.
+        num_peers: The number of peers.
+        rounds: The result of `Topology.make_rounds`.
+
+    Raises:
+        TopologyError: If an edge or a mixing matrix is invalid, or the edges of all rounds together do not connect all peers.
+    """
+    graphs = [_parse_round(name, entries) for entries in _as_list(name, rounds, "rounds")]
+    if len(graphs) == 1:
+        edges, weights = graphs[0]
+        return Topology(name, num_peers, edges, weights=weights)
+    schedule = PeriodicSchedule(name, num_peers, tuple(_weighted(*graph) for graph in graphs))
+    schedule.control_graph(0)  # checks the peer ids and the connectivity
+    check_mixing(name, num_peers, schedule.rounds)
+    return schedule
+
+
+def _as_list(name: str, value: object, content: str) -> list[object]:
+    if not isinstance(value, Iterable):
+        raise TopologyError(f"{name}: expected a list of {content}, not {value!r}")
+    return list(value)
+
+
+def _parse_round(name: str, entries: object) -> tuple[tuple[Edge, ...], tuple[float, ...] | None]:
+    """Return the sorted edges without duplicates, and their weights if they have any."""
+    parsed = [parse_edge(name, entry) for entry in _as_list(name, entries, "edges")]
+    return tuple(sorted({edge for edge, _ in parsed})), edge_weights(name, parsed)
+
+
+def _weighted(edges: tuple[Edge, ...], weights: tuple[float, ...] | None) -> tuple[WeightedEdge, ...]:
+    """Attach the weights to the edges. The default is the Metropolis weights of this round's graph."""
+    if weights is None:
+        degree = Counter(peer for edge in edges for peer in edge)
+        weights = tuple(1 / (1 + max(degree[i], degree[j])) for i, j in edges)
+    return tuple((i, j, weight) for (i, j), weight in zip(edges, weights, strict=True))
