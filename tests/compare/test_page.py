@@ -113,7 +113,7 @@ def test_a_simulated_comparison_shows_the_speed_up_with_a_straggler(
     written: list[Path], simulated: list[CellResult]
 ) -> None:
     page = parsed(written[0])
-    assert re.search(r"In scenario one-4x \(one device is four times slower\), dpsgd first .*× sooner", page.text)
+    assert re.search(r"In scenario one-4x \(one device is four times slower\), dpsgd first .*× faster", page.text)
     assert "in virtual time" in page.text
     barrier, first = summarise(simulated)
     assert first.speed_up is not None
@@ -170,10 +170,10 @@ def test_null_losses_in_a_curve_are_ignored(tmp_path: Path) -> None:
 def test_the_headline_compares_the_fastest_method_with_the_fastest_barrier() -> None:
     barrier, first = example(closing="barrier", seconds=39.0), example(closing="first", seconds=10.0)
     scenario = "In scenario none (all devices are alike), dpsgd first reaches loss 0.1 in 10.0 s"
-    assert headline([barrier, first]) == f"{scenario}, 3.9× sooner than dpsgd barrier."
+    assert headline([barrier, first]) == f"{scenario}, 3.9× faster than dpsgd barrier."
     assert headline([first]) == f"{scenario}."
     unfinished = example(closing="barrier", seconds=None)
-    assert headline([unfinished, first]) == f"{scenario}, more than 5.0× sooner than dpsgd barrier."
+    assert headline([unfinished, first]) == f"{scenario}, more than 5.0× faster than dpsgd barrier."
     assert headline([example(seconds=None)]) == "No method reached loss 0.1."
     assert headline([example(seconds=None, config={"peers": 2})]) == "These runs had no target loss."
 
@@ -187,7 +187,7 @@ def test_the_headline_compares_with_the_fastest_barrier_of_all_algorithms() -> N
         example(algorithm="ring-all-reduce", closing="barrier", seconds=400.0),
         example(algorithm="ring-all-reduce", closing="first", seconds=50.0),
     ]
-    assert "ring-all-reduce first reaches loss 0.1 in 50.0 s, 8.0× sooner than ring-all-reduce barrier" in headline(
+    assert "ring-all-reduce first reaches loss 0.1 in 50.0 s, 8.0× faster than ring-all-reduce barrier" in headline(
         results
     )
 
@@ -198,9 +198,9 @@ def test_the_headline_if_the_fastest_method_has_no_barrier_or_is_one() -> None:
         example(algorithm="matcha", closing="first", seconds=20.0),
         example(algorithm="async-sgd", closing="none", seconds=15.0),
     ]
-    assert "async-sgd none reaches loss 0.1 in 15.0 s, 4.0× sooner than matcha barrier" in headline(results)
+    assert "async-sgd none reaches loss 0.1 in 15.0 s, 4.0× faster than matcha barrier" in headline(results)
     results.append(example(closing="barrier", seconds=12.0))
-    assert "dpsgd barrier reaches loss 0.1 soonest, in 12.0 s" in headline(results)
+    assert "dpsgd barrier reaches loss 0.1 fastest, in 12.0 s" in headline(results)
 
 
 def test_the_headline_lists_all_methods_of_a_tie() -> None:
@@ -209,20 +209,20 @@ def test_the_headline_lists_all_methods_of_a_tie() -> None:
         example(closing="first", seconds=10.2),
         example(algorithm="matcha", closing="first", seconds=10.0),
     ]
-    assert "matcha first and dpsgd first reach loss 0.1 in 10.0 s, 4.0× sooner than dpsgd barrier" in headline(results)
+    assert "matcha first and dpsgd first reach loss 0.1 in 10.0 s, 4.0× faster than dpsgd barrier" in headline(results)
 
 
 def test_the_headline_ranks_by_medians_in_which_unfinished_runs_count_as_infinite() -> None:
     lucky = [example(algorithm="matcha", seed=i, seconds=s) for i, s in enumerate((5.0, None, None))]
     steady = [example(seed=i, seconds=s) for i, s in enumerate((11.0, 10.0, 12.0))]
-    assert "dpsgd first reaches loss 0.1 soonest, in 11.0 s" in headline([*lucky, *steady])
+    assert "dpsgd first reaches loss 0.1 fastest, in 11.0 s" in headline([*lucky, *steady])
 
 
 def test_the_introduction_counts_methods_that_missed_the_target() -> None:
     closings = {"barrier": 40.0, "first": 10.0, "quorum": 20.0, "deadline": None}
     results = [example(closing=closing, seconds=seconds) for closing, seconds in closings.items()]
     assert overall(results, summarise(results)).endswith(
-        "Against barrier with the same algorithm, the speed-ups are 2.00× to 4.00×. 1 of 4 methods missed the target."
+        "Against barrier with the same algorithm, the speedups are 2.00× to 4.00×. 1 of 4 methods missed the target."
     )
 
 

@@ -131,7 +131,7 @@ def test_if_another_machine_takes_a_slot_the_next_one_is_tried(
     with pytest.raises(Fatal, match=r"all 3 slots of the run at 127\.0\.0\.1:7000 are taken"):
         join.join("127.0.0.1:7000", validated({}), console)
     assert tried == [2, 0]
-    assert "another machine took slot 2; trying the next empty slot" in console.export_text()
+    assert "another peer took slot 2; trying the next empty slot" in console.export_text()
 
 
 def test_a_machine_takes_the_slot_in_its_certificate(member: InvitationAnswer) -> None:

@@ -1,4 +1,4 @@
-"""`grapevine join` adds this machine to a running cluster, in the place (slot) of a missing peer. `grapevine invite` prints the
+"""`grapevine join` adds this host to a running cluster, in the place (slot) of a missing peer. `grapevine invite` prints the
 instructions for this. The user must copy the secret of the cluster and the files with the task and any plug-ins, because peers never
 send code to each other."""
 
@@ -76,14 +76,14 @@ def join(
         await run_peer(slot, reporter)
 
     def on_taken(slot: int) -> None:
-        reporter.emit(f"another machine took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
+        reporter.emit(f"another peer took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
 
     with reporter.until_interrupted():
         run_loop(SlotSearch([address], chosen, on_taken=on_taken, announce=announce).run(options, run))
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:
-    """Print instructions for a new machine that joins the run of the peer at this address. chosen: the secret or the certificates that the
+    """Print instructions for a new host that joins the run of the peer at this address. chosen: the secret or the certificates that the
     user chose, or None. Raise Fatal or ConfigError."""
     check_address(address)
     keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
@@ -92,7 +92,7 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     reachable = address if status.only_forwards else invitation.addresses[status.peer] or address
     lines = [
         f"{len(invitation.empty_slots)} of {status.num_peers} slots of run {name_of(status.run)!r} are empty. "
-        "To take one with a new machine:"
+        "To join from a new host:"
     ]
     is_script = status.task == SCRIPT
     command = f"    grapevine {'run --join' if is_script else 'join'} {reachable}"
@@ -116,15 +116,15 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
 
 
 def _check_task(task: str) -> None:
-    """Raise Fatal if the task can't be loaded on this machine."""
+    """Raise Fatal if the task can't be loaded on this host."""
     from grapevine.training.task import TaskError, load_task
 
     try:
         load_task(task, check=False)
     except TaskError as error:
-        copy = f"; copy {_file_of(task)} from another machine of the cluster to this folder" if ":" in task else ""
+        copy = f"; copy {_file_of(task)} from another host of the cluster to this folder" if ":" in task else ""
         raise Fatal(
-            ExitCode.CONFIG, f"every machine needs the file with the task: {str(error).removesuffix('.')}{copy}"
+            ExitCode.CONFIG, f"every host needs the file with the task: {str(error).removesuffix('.')}{copy}"
         ) from None
 
 

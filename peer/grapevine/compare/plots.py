@@ -263,7 +263,7 @@ def time_to_target(scenarios: dict[str, list[Method]]) -> Figure | None:
             _time_row(axes, y + 8, method)
             y += 17
     axes.grid(axis="x")
-    _x_axis(axes, "seconds to target, less is better")
+    _x_axis(axes, "seconds to target, lower is better")
     return figure
 
 

@@ -34,7 +34,7 @@ _SECTIONS = {
         "number of samples for a loss. Then their difference over time comes from waiting and exchanging.",
     ),
     "gantt": (
-        "Activities of the peers",
+        "Peer timelines",
         "Each row is a peer in the same few seconds of the median seed. A thin gap marks the start of a round. The number "
         "on the right is the share of the whole run in which the peer's trainer was idle.",
     ),
@@ -52,18 +52,18 @@ _SECTIONS = {
     ),
 }
 _TERMS = {
-    "algorithm": "How peers combine their models: dpsgd and matcha average with neighbours, ring-all-reduce sums gradients over all peers.",
+    "algorithm": "How peers combine their models: dpsgd and matcha average with neighbours, ring-all-reduce all-reduces the gradients.",
     "closing": "What ends a peer's round. first: any peer has finished its batch. barrier: all peers have. quorum: a fraction of the "
     "neighbours has. deadline: a time-out.",
     "scenario": "The emulated speed of the devices and the network, and the emulated failures.",
     "seconds to target": "From the moment when the last peer is ready to the first evaluation at which the training loss of the "
     "mean model is at or below the target. A run that missed the target counts as infinitely long in a median.",
-    "speed-up": "Median seconds to target of the same algorithm with barrier, divided by those of this method. A > marks a lower bound: "
+    "speedup": "Median seconds to target of the same algorithm with barrier, divided by those of this method. A > marks a lower bound: "
     "no median run with barrier reached the target, so the length of these runs stands for their time.",
-    "samples per second": "Samples per second of real time whose gradients are in updates, over all peers. Beside it: the ratio to the "
+    "samples per second": "Throughput of the cluster, counting only samples whose gradients were applied. Beside it: the ratio to the "
     "same algorithm with barrier, and the ratio that theory expects, if there is a formula.",
-    "share of ceiling": "Samples per second, divided by the sum of what all devices compute without waiting, exchanging or recomputing.",
-    "idle": "The share of the trainers' time without work.",
+    "share of ceiling": "Throughput relative to an ideal cluster that never waits, communicates or recomputes.",
+    "idle": "The fraction of the time in which the peers computed no gradients.",
     "accuracy": "Test accuracy of the mean model; below it that of the worst single peer.",
     "mean model": "The mean of all peers' models. With sync-sgd and async-sgd it is the model of the parameter server.",
     "staleness": "The number of updates between reading the parameters and applying the gradient that was computed at them.",
@@ -145,8 +145,8 @@ def headline(results: Sequence[CellResult]) -> str:
     scenario = f"{short(best.scenario)} ({description})" if description else short(best.scenario)
     where = f"In scenario {scenario}, {_listed(best.winners)} {verb} loss {target}"
     if best.factor < TIE:
-        return f"{where} {'soonest, ' if best.others else ''}in {seconds_text(best.seconds)}."
-    by = f"{'more than ' if best.at_least else ''}{best.factor:.1f}× sooner"
+        return f"{where} {'fastest, ' if best.others else ''}in {seconds_text(best.seconds)}."
+    by = f"{'more than ' if best.at_least else ''}{best.factor:.1f}× faster"
     return f"{where} in {seconds_text(best.seconds)}, {by} than {best.reference}."
 
 
@@ -166,7 +166,7 @@ def overall(results: Sequence[CellResult], summaries: Sequence[Summary]) -> str:
     if len(pairs) > 1:
         ends = [pick(pairs, key=lambda entry: entry.speed_up or 0.0) for pick in (min, max)]
         least, most = (factor_text(entry.speed_up, at_least=entry.at_least) for entry in ends)
-        sentences.append(f"Against {REFERENCE} with the same algorithm, the speed-ups are {least} to {most}.")
+        sentences.append(f"Against {REFERENCE} with the same algorithm, the speedups are {least} to {most}.")
     missed = sum(entry.seconds is None and not entry.failed for entry in summaries)
     if missed and _target(results) != "?":
         sentences.append(f"{missed} of {len(summaries)} methods missed the target.")
@@ -195,7 +195,7 @@ def _extent(results: Sequence[CellResult]) -> str:
 
 def _results_section(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[Markup]:
     text = (
-        f"Seconds until the mean model's training loss is at most {_target(results)}. Speed-ups over barrier with the same "
+        f"Seconds until the mean model's training loss is at most {_target(results)}. Speedups over barrier with the same "
         f"algorithm are bold above {TIE:g}."
     )
     metrics = tables.metric_names(summaries)
@@ -211,9 +211,9 @@ def _time_section(summaries: Sequence[Summary]) -> list[Markup]:
         return "no ceiling is known" if entry.ceiling is None else f"ceiling {format_number(entry.ceiling)} samples/s"
 
     text = (
-        "The ceiling is the sum of what the devices compute on their own. Gain compares the samples per second with those of "
-        "barrier and the same algorithm, and theory is the expected gain, if there is a formula. Samples compares the number of"
-        " samples to the target with that of barrier: the price of stale gradients. Compute, wait and exchange are shares of "
+        "The ceiling is the total throughput of the peers without communication. Ratio is the throughput relative to "
+        "the same algorithm with barrier, and theory is the predicted ratio, if there is a formula. Samples compares the number of"
+        " samples to the target with that of barrier: the cost of stale gradients. Compute, wait and exchange are shares of "
         "the trainers' time."
     )
     table = _table(summaries, list(map(tables.time_line, summaries)), ceiling)
@@ -264,7 +264,7 @@ def _settings_section(results: Sequence[CellResult]) -> list[Markup]:
         "seeds": ", ".join(map(str, sorted({config.get("seed", 0) for config in configs}))),
         "scenarios": ", ".join(dict.fromkeys(result.cell.scenario for result in results)),
         "methods": ", ".join(dict.fromkeys(result.cell.label for result in results)),
-        "machine": "; ".join(machines),
+        "host": "; ".join(machines),
     }
     names = [name for name in configs[0] if name not in _DECIDED_BY_CELL]
     settings = {name: " / ".join(dict.fromkeys(_spelled(config.get(name)) for config in configs)) for name in names}
@@ -284,7 +284,7 @@ def _definitions(texts: dict[str, str], kind: str) -> Markup:
 
 def _machine(result: CellResult) -> str:
     machine = defaultdict(lambda: "?", result.report.get("machine") or {})
-    return "{cpus} processors, Python {python}, torch {torch}, {platform}".format_map(machine)
+    return "{cpus} CPUs, Python {python}, torch {torch}, {platform}".format_map(machine)
 
 
 def _spelled(value: object) -> str:

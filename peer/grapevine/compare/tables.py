@@ -294,12 +294,12 @@ def seconds_text(seconds: float | None) -> str:
 
 
 def failures(results: Sequence[CellResult]) -> list[str]:
-    """Return a sentence for each run that failed."""
+    """Return a message for each run that failed."""
     return [f"{result.cell.key}: failed: {error}" for result in results if (error := result.report.get("error"))]
 
 
 def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[str]:
-    """Return sentences for the user that explain values in the tables which could mislead."""
+    """Return notes for the user that explain values in the tables which could mislead."""
     sentences = []
     limits = {result.report["config"].get("max_rounds") for result in results} - {None}
     updates = sorted({entry.algorithm for entry in summaries if entry.algorithm in COUNT_UPDATES})
@@ -364,7 +364,7 @@ def results_line(entry: Summary, metrics: Iterable[str]) -> list[Entry]:
     return [
         Entry("to target", seconds_text(entry.seconds), failed, "missed" if missed else ""),
         Entry("min – max, s", _spread_text(entry)),
-        Entry("speed-up", speed_up, mark="faster" if faster else ""),
+        Entry("speedup", speed_up, mark="faster" if faster else ""),
         Entry("samples/s", format_number(entry.rate)),
         Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
         Entry("accuracy", _share_text(entry.test_accuracy), "" if worst is None else f"worst {_share_text(worst)}"),
@@ -378,7 +378,7 @@ def time_line(entry: Summary) -> list[Entry]:
     """Return the line of a method in the table that explains its speed."""
     return [
         Entry("samples/s", format_number(entry.rate)),
-        Entry("gain", factor_text(entry.rate_gain)),
+        Entry("ratio", factor_text(entry.rate_gain)),
         Entry("theory", factor_text(entry.expected_speed_up)),
         Entry("samples", factor_text(entry.samples_needed)),
         Entry("compute", _share_text(entry.computing_fraction, 0)),

@@ -10,7 +10,7 @@ second is
 times the share of the time in which the peer does not pause. The first formula assumes that all rounds have about the same length. With
 local steps, f is drawn for each step, and the true rate is lower.
 
-The expected speed-up S compares two closing policies. With `barrier`, the peers wait for each other; with `first`, they do not. S = 2 means
+The expected speedup S compares two closing policies. With `barrier`, the peers wait for each other; with `first`, they do not. S = 2 means
 that the peers compute twice as many samples per second with `first`. It neglects the time for communication. `carry` and `redo` are values
 of --in-flight. For N peers and m chunks in a round, including all local steps (He & Dube 2022):
 
@@ -60,7 +60,7 @@ def own_rate(slow: Slowness, nominal: float, chunk_samples: int, wall_seconds: f
     rate = chunk_samples / (nominal * slow.constant)
     for draw in slow.draws:
         rate *= _mean_of_inverse(draw)
-    return rate * max(1.0 - sum(_resting_share(pause, wall_seconds) for pause in slow.pauses), 0.0)
+    return rate * max(1.0 - sum(_paused_share(pause, wall_seconds) for pause in slow.pauses), 0.0)
 
 
 def _mean_of_inverse(draw: Draw) -> float:
@@ -80,19 +80,19 @@ def _mean_of_inverse(draw: Draw) -> float:
             return float(quad(lambda u: 1.0 / draw.factor(u), 0.0, 1.0)[0])
 
 
-def _resting_share(pause: Pause, wall_seconds: float) -> float:
-    """Return the share of a run in which a peer rests because of a pause, including the repetitions of the pause."""
-    rested, begin = 0.0, pause.begin
+def _paused_share(pause: Pause, wall_seconds: float) -> float:
+    """Return the share of a run in which a peer is idle because of a pause, including the repetitions of the pause."""
+    paused, begin = 0.0, pause.begin
     while begin < wall_seconds:
-        rested += min(begin + pause.length, wall_seconds) - begin
+        paused += min(begin + pause.length, wall_seconds) - begin
         if not pause.period:
             break
         begin += pause.period
-    return rested / wall_seconds
+    return paused / wall_seconds
 
 
 def expected_speed_up(peers: Sequence[Slowness], num_chunks: int, in_flight: str) -> float | None:
-    """Return the expected speed-up S (see the docstring of this module), or None if no formula applies."""
+    """Return the expected speedup S (see the docstring of this module), or None if no formula applies."""
     if any(slow.pauses or slow.trace or slow.draws for slow in peers) or in_flight == "drain" or len(peers) < 2:
         return None
     slowest, *others = sorted((slow.constant for slow in peers), reverse=True)
@@ -100,7 +100,7 @@ def expected_speed_up(peers: Sequence[Slowness], num_chunks: int, in_flight: str
 
 
 def one_slow(num_peers: int, num_chunks: int, k: float, in_flight: str) -> float:
-    """Return the expected speed-up S (see the docstring of this module) if one peer is k times slower than the others.
+    """Return the expected speedup S (see the docstring of this module) if one peer is k times slower than the others.
 
     With --in-flight redo, this peer drops the chunk that it has not finished at the end of a round. But if a chunk takes longer than a
     whole round, the peer keeps it for the next round, so the formula for `carry` applies."""
