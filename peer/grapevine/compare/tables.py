@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.compare.cells import CellResult
+from grapevine.compare.cells import CellResult, method_label
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.logs import plain
 
@@ -97,7 +97,7 @@ class Summary:
 
     @property
     def label(self) -> str:
-        return f"{self.algorithm} {self.closing}"
+        return method_label(self.algorithm, self.closing)
 
 
 def row(result: CellResult) -> dict[str, Any]:
@@ -176,10 +176,10 @@ def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[CellResult
     reference = min(references, key=references.__getitem__, default=None)
     return Finding(
         scenario=scenario,
-        winners=tuple(" ".join(method) for method in winners),
+        winners=tuple(method_label(*method) for method in winners),
         others=len(methods) - len(winners),
         seconds=soonest,
-        reference=None if reference is None else " ".join(reference),
+        reference=None if reference is None else method_label(*reference),
         factor=1.0 if reference is None or not soonest else references[reference] / soonest,
         at_least=at_least,
     )
@@ -294,12 +294,12 @@ def seconds_text(seconds: float | None) -> str:
 
 
 def failures(results: Sequence[CellResult]) -> list[str]:
-    """Return a sentence for each run that failed."""
+    """Return a message for each run that failed."""
     return [f"{result.cell.key}: failed: {error}" for result in results if (error := result.report.get("error"))]
 
 
 def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[str]:
-    """Return sentences for the user that explain values in the tables which could mislead."""
+    """Return notes for the user that explain values in the tables which could mislead."""
     sentences = []
     limits = {result.report["config"].get("max_rounds") for result in results} - {None}
     updates = sorted({entry.algorithm for entry in summaries if entry.algorithm in COUNT_UPDATES})
@@ -364,7 +364,7 @@ def results_line(entry: Summary, metrics: Iterable[str]) -> list[Entry]:
     return [
         Entry("to target", seconds_text(entry.seconds), failed, "missed" if missed else ""),
         Entry("min – max, s", _spread_text(entry)),
-        Entry("speed-up", speed_up, mark="faster" if faster else ""),
+        Entry("speedup", speed_up, mark="faster" if faster else ""),
         Entry("samples/s", format_number(entry.rate)),
         Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
         Entry("accuracy", _share_text(entry.test_accuracy), "" if worst is None else f"worst {_share_text(worst)}"),
@@ -378,7 +378,7 @@ def time_line(entry: Summary) -> list[Entry]:
     """Return the line of a method in the table that explains its speed."""
     return [
         Entry("samples/s", format_number(entry.rate)),
-        Entry("gain", factor_text(entry.rate_gain)),
+        Entry("ratio", factor_text(entry.rate_gain)),
         Entry("theory", factor_text(entry.expected_speed_up)),
         Entry("samples", factor_text(entry.samples_needed)),
         Entry("compute", _share_text(entry.computing_fraction, 0)),
