@@ -98,10 +98,10 @@ dashboards: $(VENV)/test-ready
 bench-scripts: $(VENV)/scripts-ready
 	$(BIN)/python bench/scripts.py
 
-# the goals for speed and quality beside their baselines, into docs/reference/results.md. GOALS has the options of bench/goals.py.
+# the goals for speed and quality beside their baselines. GOALS has the options of bench/goals.py.
 # It needs root, and the Debian packages iproute2 and dataset-fashion-mnist
 bench-goals: $(VENV)/scripts-ready
-	$(BIN)/python bench/goals.py --insert $(GOALS)
+	$(BIN)/python bench/goals.py $(GOALS)
 
 # the race of docs/reference/results.md: one machine alone, torch DDP and Grapevine; about 10 minutes
 race: $(VENV)/run-ready
@@ -115,7 +115,7 @@ agreement: $(VENV)/run-ready
 study: $(VENV)/run-ready
 	$(BIN)/python bench/straggler_study.py
 
-# all methods over all scenarios, in virtual time: the table of docs/reference/results.md
+# all algorithms, in virtual time: the table of docs/reference/results.md
 laboratory: $(VENV)/run-ready
 	$(BIN)/python bench/laboratory.py
 

@@ -35,9 +35,9 @@ def run(words: list[str], folder: Path, *, pause: int = 0, resumes_at: int = 0) 
     ) as process:
         for line in process.stderr or ():
             output += line
-            if (found := re.search(r"has fast-forwarded to step (\d+)", line)) and int(found[1]) != resumes_at:
+            if (found := re.search(r"this peer fast-forwarded to step (\d+)", line)) and int(found[1]) != resumes_at:
                 process.terminate()
-    if resumes_at and f"has fast-forwarded to step {resumes_at}," not in output:
+    if resumes_at and f"this peer fast-forwarded to step {resumes_at} and" not in output:
         raise SystemExit(f"the script has not resumed at step {resumes_at}; the machine may be too busy:\n{output}")
     if process.returncode != (INTERRUPTED if pause else 0):
         raise SystemExit(f"exit code {process.returncode}:\n{output}")

@@ -35,8 +35,8 @@ Useful queries:
 
 | query | result |
 |---|---|
-| `rate(grapevine_activity_seconds_total[1m])` | how a peer divides its time |
-| `rate(grapevine_waited_seconds_total[1m])` | share of time in which it waits for another peer |
+| `rate(grapevine_activity_seconds_total[1m])` | time breakdown of a peer |
+| `rate(grapevine_waited_seconds_total[1m])` | fraction of time in which it waits for another peer |
 | `rate(x_sum[1m]) / rate(x_count[1m])` | mean of a histogram or summary `x` |
 """
 

@@ -164,8 +164,11 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
 
 def summary(errors: str) -> Result:
     """Return the figures and sentences of the summary that `grapevine run` has printed."""
-    gains, reasons = re.findall(r"([\d.]+) times as fast", errors), re.findall(r"not more because (.*)", errors)
-    gain, parts = {"gain": float(gains[-1])} if gains else {}, re.findall(r"where the [\d.]+ s went: (.*)", errors)
+    gains, reasons = (
+        re.findall(r"peers: speedup ([\d.]+)", errors),
+        re.findall(r"speedup is limited because (.*)", errors),
+    )
+    gain, parts = {"gain": float(gains[-1])} if gains else {}, re.findall(r"time breakdown of [\d.]+ s: (.*)", errors)
     return {**gain, "reason": "".join(reasons[-1:]), "parts": "".join(parts[-1:])}
 
 

@@ -17,7 +17,7 @@ def test_samples_that_were_left_out_are_mentioned(num_missing: int, percent: str
     for _ in range(11):
         pace.add(0.0, own=16.0, total=32.0, num_bytes=4)
     pace.num_missing = num_missing
-    found = [sentence for sentence in pace.summary() if "left out" in sentence]
+    found = [sentence for sentence in pace.summary() if "were dropped" in sentence]
     assert [sentence.partition(" were")[0] for sentence in found] == ([percent] if percent else [])
 
 
@@ -26,9 +26,9 @@ def test_the_reason_for_a_small_gain_is_a_machine_that_has_left() -> None:
     pace.num_machines = 2
     for _ in range(11):
         pace.add(0.0, own=16.0, total=16.0, num_bytes=4)
-    assert not [sentence for sentence in pace.summary() if "of them left" in sentence]
+    assert not [sentence for sentence in pace.summary() if "of the peers left" in sentence]
     pace.num_gone = 1
-    assert [*pace.summary()][-1] == "it is not more because 1 of them left"
+    assert [*pace.summary()][-1] == "the speedup is limited because 1 of the peers left"
 
 
 def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +44,7 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
             now += 1.0
             pace.add_wait(1.0, 10, 100_000_000)
     assert pace.gain == pytest.approx(2.0)
-    assert "the exchange of 100 MB" in pace.reason()
+    assert "exchanging 100 MB" in pace.reason()
 
 
 @pytest.mark.parametrize("machine", range(4))
@@ -73,7 +73,7 @@ def test_the_gain_stays_while_a_machine_comes_or_goes_and_ends_with_a_rest() -> 
     assert pace.gain == 1.0
 
 
-@pytest.mark.parametrize(("waiting", "reason"), [(0.0, "some machines are slower"), (0.05, "the steps are too short")])
+@pytest.mark.parametrize(("waiting", "reason"), [(0.0, "some peers are slower"), (0.05, "the steps are too short")])
 def test_a_slow_machine_is_the_reason_only_if_it_explains_the_gain(waiting: float, reason: str) -> None:
     speeds, pace = {0: 1.0, 1: 1 / 3}, Pace()
     pace.use(Plan(divide(speeds, 8), 0, speeds=speeds).share_of(0))
@@ -95,7 +95,7 @@ def test_the_summary_counts_whole_first_steps_evaluations_and_pauses(monkeypatch
         now += 0.4 * own / 64 + waiting + (step % 10 == 0)
         pace.add(waiting, own, 64)
     assert pace.whole_gain == pytest.approx(15 / 11.4)
-    assert "4 machines: 1.3 times as fast as the fastest one alone" in pace.summary()
+    assert "4 peers: speedup 1.3 over the fastest single machine" in pace.summary()
 
 
 @pytest.mark.parametrize(
@@ -131,8 +131,8 @@ def test_steps_with_prefetched_whole_batches_say_nothing_about_shards(monkeypatc
     ("whole", "computing", "waiting", "reason"),
     [
         (1.0, 0.7, 0.01, "a sample takes 1.4 times as long in a shard"),
-        (1.0, 0.56, 0.12, "in 18% of each step"),
-        (None, 0.5, 0.5, "in 50% of each step"),
+        (1.0, 0.56, 0.12, "spends 18% of each step"),
+        (None, 0.5, 0.5, "spends 50% of each step"),
     ],
 )
 def test_the_reason_is_the_larger_measured_loss(

@@ -53,7 +53,7 @@ def test_any_damage_leads_to_the_older_checkpoint(tmp_path: Path) -> None:
 
 def test_only_damaged_checkpoints_are_an_error_and_stay(tmp_path: Path) -> None:
     (path := write(tmp_path, 1)).write_bytes(b"")
-    with pytest.raises(ConfigError, match="there is no intact one"):
+    with pytest.raises(ConfigError, match="there is no intact checkpoint"):
         newest(tmp_path)
     assert path.exists()
 

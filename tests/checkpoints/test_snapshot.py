@@ -60,13 +60,13 @@ def test_a_snapshot_is_a_safetensors_file_and_is_read_completely() -> None:
 
 
 def test_the_error_names_an_unsupported_value() -> None:
-    with pytest.raises(BadSnapshot, match=r"can't hold algorithm\.plan, which is a set"):
+    with pytest.raises(BadSnapshot, match=r"can't store algorithm\.plan, which is a set"):
         replace(snapshot(), algorithm={"plan": {1, 2}}).pack()
 
 
 def test_a_file_of_a_newer_version_is_refused() -> None:
     packed = snapshot().pack().numpy().tobytes().replace(b'"format": "1"', b'"format": "9"')
-    with pytest.raises(BadSnapshot, match="reads no format after 1; update Grapevine"):
+    with pytest.raises(BadSnapshot, match="only reads formats up to 1; update Grapevine"):
         unpack(packed)
 
 

@@ -214,7 +214,7 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
         (["run", "--instal", "train.py"], 2, "there is no option --instal; did you mean --install?"),
         (["run", "--epochs", "3", "train.py"], 2, "there is no option --epochs; write the options of the script after"),
         (["run", "--certificates", "nowhere", "train.py"], 2, "--certificates"),
-        (["run", "--local", "33", "train.py"], 2, "--local: a cluster has at most 32 machines, not 33"),
+        (["run", "--local", "33", "train.py"], 2, "--local: a cluster has at most 32 peers, not 33"),
         (["run", "train.py"], 2, "there is no script train.py"),
         (["run", "."], 2, ". is a folder, not a script"),
     ],
@@ -234,7 +234,7 @@ def test_a_run_with_whole_batches_names_the_default_algorithm(grapevine: Grapevi
     words = ["simulate", "--peers", "2", "--max-rounds", "2"]
     default, chosen = grapevine(*words), grapevine(*words, "--algorithm", "dpsgd")
     assert (default.code, default.err) == (0, "")
-    hint = "dpsgd gives each peer whole batches; the default algorithm divides each batch among the peers"
+    hint = "dpsgd gives each peer whole batches; the default algorithm shards each batch across the peers"
     assert (chosen.code, chosen.err) == (0, f"grapevine: {hint}\n")
 
 

@@ -38,7 +38,8 @@ def launched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
 
 def test_each_option_is_a_key() -> None:
     run = get_command(app).commands["run"]  # type: ignore[attr-defined]
-    names = {each.name.removeprefix("no_") for each in run.params} - {"script", "arguments", "config", "help_all"}
+    names = {each.name.removeprefix("no_") for each in run.params}
+    names -= {"script", "arguments", "config", "help_all", "short_help"}
     assert names == {*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS, *OF_LAUNCHERS}
 
 

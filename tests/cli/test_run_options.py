@@ -102,7 +102,7 @@ def test_a_file_of_init_has_the_defaults_and_the_command_line_wins(requested: Re
         ("lr = 0.5", "--lr: a script chooses this itself"),
         ("max_rounds = 5", "--max-rounds: a script decides itself"),
         ("round_timeout = 5", "--round-timeout: this option has no effect"),
-        ('algorithm = "sync-sgd"\nhead_computes = false', "--head-computes: each machine runs the script"),
+        ('algorithm = "sync-sgd"\nhead_computes = false', "--head-computes: each peer runs the script"),
     ],
 )
 def test_an_option_of_a_file_without_effect_is_an_error(line: str, sentence: str) -> None:
@@ -123,19 +123,19 @@ def test_variables_for_tasks_and_launchers_are_no_options(
 @pytest.mark.parametrize(
     ("typed", "sentence"),
     [
-        ({"algorithm": "qg-dsgdm"}, "makes the step itself.*use dpsgd"),
-        ({"algorithm": "gradient-tracking"}, "makes the step itself"),
+        ({"algorithm": "qg-dsgdm"}, "applies the gradients itself.*use dpsgd"),
+        ({"algorithm": "gradient-tracking"}, "applies the gradients itself"),
         ({"algorithm": "async-sgd"}, "optimizer on its parameter server.*use ad-psgd"),
         ({"algorithm": "al-dsgd", "partition": "own"}, "sends the loss"),
         ({"algorithm": "shared-batch", "partition": "own"}, "need the same data"),
         ({"in_flight": "redo"}, "can't be undone"),
         ({"partition": "dirichlet"}, "use iid, or own"),
-        ({"partition": "own"}, "--partition own needs the number of all processes"),
+        ({"partition": "own"}, "--partition own needs the total number of peers"),
         ({"topology": "ring", "budget": 0.5}, "it is for --algorithm matcha"),
         ({"topology": "ring", "split": "calls"}, "needs --split loader"),
         ({"topology": "ring", "checkpoint": "saved", "resume_changed": True}, "^--resume-changed: with"),
-        ({"wire_dtype": "int8", "full_precision": True}, "--wire-dtype int8 rounds"),
-        ({"algorithm": "choco-sgd", "full_precision": True}, "choco-sgd rounds"),
+        ({"wire_dtype": "int8", "full_precision": True}, "--wire-dtype int8 uses lossy compression"),
+        ({"algorithm": "choco-sgd", "full_precision": True}, "choco-sgd uses lossy compression"),
         ({"topology": "ring"}, "add --peers N"),
         ({"topology": "rign", "peers": 4}, "ring"),
         ({"algorithm": "sync-sgd", "peers": 2, "head": 2}, "there is no peer 2"),

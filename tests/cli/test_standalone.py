@@ -101,7 +101,7 @@ async def test_a_peer_that_has_rested_saves_its_model_and_says_that_it_is_old(ho
     host.task, host.newer_peer = Linear(), 2
     host.stopped.set()
     output = await output_of(save=tmp_path / "model")
-    assert "peer 0 has only an old model, of round 40; peer 2 has a newer one\n" in output
+    assert "peer 0 has only an old model, from round 40; peer 2 has a newer one\n" in output
     assert "40 rounds (it took part in 0)" in output
     assert (tmp_path / "model").exists()
 

@@ -26,7 +26,7 @@ def test_figures_without_a_meaning_are_left_out_if_the_peers_share_each_batch() 
         "dpsgd on ring",
         "round  ",
         "redone",
-        "gradient age",
+        "gradient staleness",
         "dropped exchanges",
         "another peer finished first",
     ):

@@ -247,7 +247,7 @@ def test_checkpoints_that_not_all_peers_have_are_kept_and_reported(
     assert first_rounds(rig) == [ROUNDS - 2] * 2
     aside = tmp_path / "peer-0-old-1"
     assert {file.name: file.read_bytes() for file in aside.iterdir()} == later
-    assert f"they are in {aside} now" in caplog.text
+    assert f"they were moved to {aside}" in caplog.text
 
 
 def test_a_run_can_start_from_a_checkpoint_of_another_run(tmp_path: Path) -> None:
@@ -277,7 +277,7 @@ def test_a_run_with_another_name_begins_anew_and_keeps_the_checkpoints(tmp_path:
 
 def test_a_checkpoint_of_another_model_or_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     train(**settings(tmp_path, peers=2))
-    with pytest.raises(ConfigError, match=r"contains another model, of task tests.daemon.tasks:Linear"):
+    with pytest.raises(ConfigError, match=r"has a different model, of task tests.daemon.tasks:Linear"):
         train(**settings(tmp_path, peers=2, task="tests.daemon.tasks:Wider"))
     newest = files_of(tmp_path, 1)[-1]
     newest.write_bytes(newest.read_bytes().replace(b'"format": "1"', b'"format": "9"'))
@@ -347,7 +347,7 @@ def test_peers_of_different_speed_write_the_same_rounds() -> None:
 
 def test_two_processes_never_write_to_the_same_folder(tmp_path: Path) -> None:
     first = CheckpointFolder(tmp_path, 1)
-    with pytest.raises(ConfigError, match=r"another process writes to .*peer-1; stop it, or choose another folder"):
+    with pytest.raises(ConfigError, match=r"another process is writing to .*peer-1; stop it, or choose another folder"):
         CheckpointFolder(tmp_path, 1)
     first.close()
     CheckpointFolder(tmp_path, 1).close()

@@ -168,9 +168,9 @@ async def test_a_cut_link_is_reported_once_and_not_in_every_round(
             await until(lambda: one.monitor.membership(2) == "alive")
         messages = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
         assert sorted(messages) == ["peer 1 lost its link to peer 2: cut", "peer 2 lost its link to peer 1: cut"]
-        await until(lambda: "peers 1 and 2 have lost their connection" in log_of(one))
+        await until(lambda: "peers 1 and 2 lost their connection" in log_of(one))
         assert [event.text for event in one.monitor.events if event.peer == 2] == [
-            "peers 1 and 2 have lost their connection"
+            "peers 1 and 2 lost their connection"
         ]
     assert set(one.runner.totals.edges_lost) <= {"link_down", "suspect"}
 

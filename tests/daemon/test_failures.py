@@ -35,7 +35,7 @@ async def test_peers_that_train_another_model_refuse_each_other(monkeypatch: pyt
     rig.peers[3] = Peer(rig.config, 3, rig.network.transport_of)
     fatal = await fails(rig)
     assert fatal.code is ExitCode.REFUSED
-    assert "trains another model: it has the fingerprint" in fatal.sentence
+    assert "trains a different model: it has the fingerprint" in fatal.sentence
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
@@ -95,7 +95,7 @@ async def test_an_occupied_port_is_named() -> None:
 @pytest.mark.parametrize(
     ("listen", "why"),
     [
-        ("192.0.2.1:0", "this machine does not have the address 192.0.2.1; .* add --listen"),
+        ("192.0.2.1:0", "this host does not have the address 192.0.2.1; .* add --listen"),
         ("nowhere.invalid:0", "there is no host nowhere.invalid"),
     ],
 )

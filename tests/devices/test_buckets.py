@@ -60,14 +60,14 @@ def test_the_processes_of_a_host_add_up_in_a_private_group_and_their_gate_reache
         sums = printed("sums", output)
         assert min(sums[role], sums["done"]) > sums.get("failed", 0), output
         assert not printed("distributed", output)
-        assert "torch.distributed has failed" not in output
+        assert "torch.distributed failed" not in output
 
 
 def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: Start) -> None:
     words = ["cpu", "steps=30", "sample=0.003"]
     output = machine(*RUN, "--local", "3", DEEP, *words, "stall=7:{peer}", GRAPEVINE_GROUP="on").finish()
     assert_as_alone(machine, [output], *words)
-    assert "torch.distributed has failed" in output
+    assert "torch.distributed failed" in output
     assert printed("sums", output).keys() >= {"group", "vector", "failed"}, output
 
 
@@ -75,7 +75,7 @@ def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: St
 def test_the_processes_use_the_daemon_if_their_group_does_not_start(machine: Start) -> None:
     output = machine(*RUN, "--local", "2", DEEP, "cpu", "broken", GRAPEVINE_GROUP="on").finish()
     assert_as_alone(machine, [output], "cpu")
-    assert "torch.distributed has failed" in output
+    assert "torch.distributed failed" in output
     assert printed("sums", output)["vector"], output
 
 
@@ -85,5 +85,5 @@ def test_a_small_device_needs_memory_only_for_its_own_rows(machine: Start) -> No
     words = ["steps=24", "overflow=1"]
     output = machine(*RUN, "--local", "2", DEEP, *words, "memory={peer}").finish()
     assert_as_alone(machine, [output], *words, "memory=1")
-    assert "the device has no memory for 48 samples of Model" in output
+    assert "the device ran out of memory for 48 samples of Model" in output
     assert printed("sums", output).get("done"), output

@@ -49,7 +49,7 @@ def test_a_late_machine_fast_forwards_copies_the_state_and_then_shares_calls(mac
     first = machine(*words, "after=awaits-step-12")
     first.wait_for("as peer")
     outputs = [machine(*words, "after=step-12").finish(), first.finish()]
-    assert "has fast-forwarded to step" in outputs[0], outputs
+    assert "this peer fast-forwarded to step" in outputs[0], outputs
     assert_as_alone(machine, outputs, "steps=30")
     assert "computed 100%" not in outputs[1], outputs
     assert printed("noise", outputs[0]) == printed("noise", outputs[1])
@@ -73,7 +73,7 @@ def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine
     first = machine(*words, "steps=30", "after=awaits-step-4")
     first.wait_for("as peer")
     outputs = [machine(*words, "steps=30", "after=step-4").finish(), first.finish()]
-    assert "as a copy of another machine's model" in outputs[0], outputs
+    assert "by copying another peer's model" in outputs[0], outputs
     assert not any("different weights" in output for output in outputs), outputs
     assert printed("to_host_bytes", outputs[1]) < CONSTANT_BYTES
 
@@ -84,7 +84,7 @@ def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_pat
 
     So the speedup is 1, or less on a busy computer. If the copies counted as work, it would be 2."""
     words = ["--split", "loader", TRAIN, "steps=10", "sample=0.01", "slow_gradients"]
-    found = re.search(r"2 machines: (\S+) times as fast", run_two(machine, tmp_path, *words)[0])
+    found = re.search(r"2 peers: speedup (\S+) over", run_two(machine, tmp_path, *words)[0])
     assert found
     assert 0 < float(found[1]) < 1.5
 

@@ -21,5 +21,5 @@ def test_ddp_moves_the_batch_and_sync_batch_norm_is_batch_norm(machine: Start) -
     whole = machine(*RUN, "--min-batch-norm", "96", SCRIPT).finish()
     assert printed("weights", whole) == pytest.approx(alone, abs=1e-4)
     shared = machine(*RUN, SCRIPT).finish()
-    assert re.search(r"this one computed \d\d%", shared), shared
+    assert re.search(r"this peer computed \d\d%", shared), shared
     assert printed("weights", shared) == pytest.approx(alone, abs=0.05)  # each shard has its own statistics

@@ -92,7 +92,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
         slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices
-    assert notice.startswith(f"no peer answers at {address}. Another program of this machine uses port")
+    assert notice.startswith(f"no peer answers at {address}. Another program on this host uses port")
     assert "add --listen 0.0.0.0:PORT" in notice
 
 

@@ -133,8 +133,8 @@ async def test_a_caller_stops_a_new_run_once_and_is_then_named(monkeypatch: pyte
         host: Any = SimpleNamespace(state=state, request_stop=events.append)
         session._on_caller(slot, host, "far:7000", "script-1")
     stop, notice = events
-    assert stop == "an earlier run still trains"
-    assert notice.startswith("the machine at far:7000 still trains an earlier run")
+    assert stop == "an earlier run is still training"
+    assert notice.startswith("the peer at far:7000 is still training in an earlier run")
 
 
 def test_a_machine_recognises_the_slots_of_its_ended_processes(listening: str) -> None:

@@ -48,12 +48,12 @@ def test_curves_are_compared_at_the_lowest_loss_that_both_reach() -> None:
     [
         (
             (0.1, 56.0, 156.0),
-            "2 machines saved 1 min 40 s against the fastest one alone; peer 1 contributed 10% of the samples\n"
+            "2 peers saved 1 min 40 s compared with the fastest single machine; peer 1 contributed 10% of the samples\n"
             " loss 0.1 after 56 s instead of 2 min 36 s",
         ),
         (
             (0.1, 8.0, 5.5),
-            "2 machines lost 2.5 s against the fastest one alone; peer 1 contributed 10% of the samples\n"
+            "2 peers lost 2.5 s compared with the fastest single machine; peer 1 contributed 10% of the samples\n"
             " loss 0.1 after 8.0 s instead of 5.5 s",
         ),
         ((None, None, None), "peer 1 contributed 10% of the samples, the least of 2 peers"),
@@ -73,7 +73,7 @@ def test_the_summary_of_shared_batches_has_the_speed_up() -> None:
     ]
     compared = {"compared_loss": None, "compared_seconds": None, "compared_seconds_alone": None}
     report = {"config": {"algorithm": "shared-batch"}, "peers": peers, "samples": 100, "wall_seconds": 5.0, **compared}
-    text = "2 machines: 2.0 times as fast as the fastest one alone; peer 1 contributed 10% of the samples"
+    text = "2 peers: speedup 2.0 over the fastest single machine; peer 1 contributed 10% of the samples"
     assert gain_text(report) == text
     assert gain_text({**report, "peers": [{**row, "gain": 1.1} for row in peers]}) == text.replace("2.0", "1.1")
 

@@ -139,10 +139,10 @@ def test_up_trains_to_a_target_and_reports(tmp_path: Path) -> None:
         assert_no_orphans(process.pid)
     for word in (
         "target loss",
-        "idle share",
+        "idle time",
         "bytes sent",
         "rounds",
-        "the fastest one alone",
+        "the fastest single machine",
     ):
         assert word in out
     result = json.loads(report.read_text())
@@ -302,8 +302,8 @@ def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None
         assert "Traceback" not in err
         assert_no_orphans(process.pid)
     assert "died (killed by signal 9)" in err
-    assert "died (peer 2: the process of its trainer was killed by signal 9)" in err
-    assert re.search(r"peers lost +2 of 5 +peer 2: the process of its trainer ", out)
+    assert "died (peer 2: its trainer process was killed by signal 9)" in err
+    assert re.search(r"peers lost +2 of 5 +peer 2: its trainer process ", out)
     result = json.loads(report.read_text())
     assert (result["peers_lost"], result["lost"].keys()) == (2, {"2", "4"})
     assert set(result["edges_lost"]) <= {"link_down", "suspect", "declined", "stale", "left"}

@@ -24,20 +24,20 @@ MIN_CALL_SECONDS: Final = 0.03
 class SteadyRetries(Retries):
     """Assumes that a shared call takes at most half as long as a whole one."""
 
-    def shares(
+    def should_shard(
         self,
         num_laps: int,
         num_shared: int,
-        shared: float,
-        whole: float,
+        sharded_seconds: float,
+        replicated_seconds: float,
         slowest: float,
         lag: float,
         credit: float = math.inf,
     ) -> bool:
         is_step = credit < math.inf
-        if whole >= MIN_CALL_SECONDS * (CONTENTION if is_step else 1):
-            shared = min(shared, whole / 2)
-        return super().shares(num_laps, num_shared, shared, whole, slowest, lag, credit)
+        if replicated_seconds >= MIN_CALL_SECONDS * (CONTENTION if is_step else 1):
+            sharded_seconds = min(sharded_seconds, replicated_seconds / 2)
+        return super().should_shard(num_laps, num_shared, sharded_seconds, replicated_seconds, slowest, lag, credit)
 
 
 def install() -> None:

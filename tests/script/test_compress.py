@@ -42,7 +42,7 @@ def test_a_killed_and_a_late_machine_leave_equal_weights(machine: Start, open_en
     second = start("second")
     killed.wait_for(COMPRESSED, count=12)
     killed.wait_until_ahead(COMPRESSED)
-    (late := start("late")).wait_for("has fast-forwarded")
+    (late := start("late")).wait_for("this peer fast-forwarded")
     late.wait_for_more(COMPRESSED, 5)
     killed.kill()
     second.wait_for_more(COMPRESSED, 10)
@@ -74,7 +74,7 @@ import sys, zlib, torch
 from grapevine.script.shared_calls.exchanges import Exchanges
 from tests.script.scripts import emulation, open_end
 
-add_up, num_sums = Exchanges.try_to_add_up, 0
+add_up, num_sums = Exchanges.try_all_reduce, 0
 
 def lossy_add_up(exchanges, total):
     global num_sums
@@ -86,7 +86,7 @@ def lossy_add_up(exchanges, total):
             vector = None
     return vector, has_own
 
-Exchanges.try_to_add_up = lossy_add_up
+Exchanges.try_all_reduce = lossy_add_up
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(200, 200), emulation.Slow())
 optimizer = torch.optim.SGD(model.parameters(), 1e-4)
@@ -118,7 +118,7 @@ def test_bfloat16_continues_from_a_checkpoint(machine: Start, open_end: OpenEnd)
     words = *RUN, "--local", "2", "--checkpoint", "saved", "--checkpoint-every", "0", WIDE, "bfloat16"
     (killed := machine(*words)).wait_for(COMPRESSED, count=15)
     killed.kill()
-    (resumed := machine(*words)).wait_for("has fast-forwarded")
+    (resumed := machine(*words)).wait_for("this peer fast-forwarded")
     resumed.wait_for_more(COMPRESSED, 15)
     open_end.end()
     assert_trained(machine, "bfloat16", resumed)
@@ -128,4 +128,4 @@ def test_a_machine_without_the_option_is_named(machine: Start, open_end: OpenEnd
     words = "--join", free_address(), "--min-peers", "2", WIDE, "float32"
     (first := machine(*RUN, *words)).wait_for("waiting")
     machine(*RUN[:-1], *words)
-    assert first.wait_for("machine . has another value of --compress")
+    assert first.wait_for("peer . has a different value of --compress")

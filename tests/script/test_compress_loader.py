@@ -79,4 +79,4 @@ def test_the_leader_learns_the_bytes_that_travel(ratio: float, num_bytes: int, c
 def test_a_machine_without_the_option_is_refused(machine: Start) -> None:
     words = "--split=loader", "--join", free_address(), "--min-peers", "2", SCRIPT, "float32"
     machine(*RUN, *words).wait_for("waiting")
-    assert machine(*RUN[:-1], *words).wait_for("the leader has another value of --compress")
+    assert machine(*RUN[:-1], *words).wait_for("the leader has a different value of --compress")

@@ -92,7 +92,7 @@ def test_a_machine_with_other_frozen_weights_is_refused_but_not_for_rounding(spl
     lora.base.data = lora.base.data.bfloat16()
     lora.restore(packed)
     lora.base.data.normal_()
-    with pytest.raises(StateError, match=r"shape \[65536\] has other values on the other machine"):
+    with pytest.raises(StateError, match=r"shape \[65536\] has different values on the other peer"):
         lora.restore(packed)
 
 

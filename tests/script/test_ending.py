@@ -95,10 +95,10 @@ def saved(folder: Path) -> dict[Path, bytes]:
 def test_a_resumed_script_decides_as_without_the_interruption(machine: Start, tmp_path: Path) -> None:
     machine(*RESUME, "train.py", STALL="1").finish(77)
     before = saved(tmp_path)
-    assert "has ended after 4 steps" in machine(*RESUME, "train.py", EPOCHS="2").finish(ExitCode.CONFIG)
+    assert "ended after 4 steps" in machine(*RESUME, "train.py", EPOCHS="2").finish(ExitCode.CONFIG)
     assert saved(tmp_path) == before
     output = machine(*RESUME, "train.py", VERBOSE="1").finish()
-    assert "has the weights of its checkpoint" in output
+    assert "loaded the weights from its checkpoint" in output
     assert output.count("reads a value that is not in the log") == 1
     assert (tmp_path / "model.pt").exists()
     assert_as_alone(machine, output)
@@ -120,7 +120,7 @@ def test_zeros_decide_nothing_with_a_checkpoint_without_reads(machine: Start, tm
     records = read_records(tmp_path / "saved", found.header.parts)
     kept = [each for each in records if getattr(decode(each.brief), "name", "") != "reads"]
     LogWriter(tmp_path / "saved").write(found.header._replace(parts=()), [kept], [], pack_tree(state).numpy().data)
-    assert "The checkpoint stays" in machine(*RESUME, "train.py").finish(ExitCode.INCOMPLETE)
+    assert "The checkpoint is unchanged" in machine(*RESUME, "train.py").finish(ExitCode.INCOMPLETE)
 
 
 @pytest.mark.parametrize("reset", ["", "1"], ids=["with the final weights", "without them"])
@@ -137,7 +137,9 @@ def test_a_machine_that_begins_after_the_end_of_the_other(reset: str, machine: S
     (tmp_path / "end").touch()
     output = started[1].finish(ExitCode.INCOMPLETE if reset else 0)
     started[0].finish()
-    assert ("ended before it got the weights" if reset else "has fast-forwarded to step 24") in output
+    assert (
+        "ended before it received the current weights" if reset else "this peer fast-forwarded to step 24"
+    ) in output
     assert_as_alone(machine, output)
 
 

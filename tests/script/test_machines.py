@@ -99,7 +99,7 @@ def test_a_machine_that_differs_is_named_everywhere_and_contributes_nothing(
     torch.save(torch.nn.Sequential(*layers).state_dict(), tmp_path / "last.pt")
     started = start_cluster(machine, "usual", how)
     for each in started:
-        each.wait_for(f"machine 1 has .*{cause}")
+        each.wait_for(f"peer 1 has .*{cause}")
         each.wait_for_more("^step ", 5)
     open_end.end()
     for each, argument in zip(started, ("usual", how), strict=True):
@@ -117,18 +117,18 @@ def spoil(step):
     if sys.argv[1] == "NaN" and num_shards >= 4:
         model[0].weight.grad[0, 0] = float("nan")
 
-train(model, optimizer, steps=None, sign=-1 if sys.argv[1] == "other labels" else 1, after_backward=spoil)
+train(model, optimizer, steps=None, sign=-1 if sys.argv[1] == "different labels" else 1, after_backward=spoil)
 """
 
 
-@pytest.mark.parametrize(("number", "cause"), [(0, "NaN"), (1, "other labels")])
+@pytest.mark.parametrize(("number", "cause"), [(0, "NaN"), (1, "different labels")])
 def test_a_machine_whose_weights_go_astray_is_named_and_left_out(
     number: int, cause: str, machine: Start, open_end: OpenEnd, tmp_path: Path
 ) -> None:
     (tmp_path / "train.py").write_text(SEEDED + FAULTY)
     started = start_cluster(machine, *(cause if each == number else "" for each in (0, 1)))
     for each in started:
-        each.wait_for(f"machine {number} has .*{cause}")
+        each.wait_for(f"peer {number} has .*{cause}")
     started[1 - number].wait_for_more("^step ", 25)
     open_end.end()
     assert_as_alone(machine, started[1 - number].finish(), "")
@@ -171,7 +171,7 @@ def test_a_script_gets_no_rank_and_batch_norm_gets_whole_small_batches(machine: 
     output = machine(*QUIET, "--local", "2", "train.py", RANK="1", WORLD_SIZE="2", PAUSE="0.03").finish()
     assert_as_alone(machine, output)
     assert "does not get the variables RANK and WORLD_SIZE" in output
-    assert "BatchNorm needs 16 samples on each machine" in output
+    assert "BatchNorm needs 16 samples on each peer" in output
 
 
 SUMMARIZED: Final = """
@@ -199,7 +199,7 @@ def test_the_summary_the_log_and_the_traces_describe_the_run(machine: Start, tmp
     (tmp_path / "train.py").write_text(SEEDED + SUMMARIZED)
     words, began = ["--log-level", "info", "--log-format", "json", "--tracing", "train.py"], time.monotonic()
     output = machine(*QUIET, "--local", "2", *words, OTEL_TRACES_EXPORTER="console").finish()
-    total, *parts = map(float, re.findall(r"([\d.]+) s\b", re.findall(r"where the .*", output)[0]))
+    total, *parts = map(float, re.findall(r"([\d.]+) s\b", re.findall(r"time breakdown of .*", output)[0]))
     assert sum(parts) == pytest.approx(total)
     assert 8 * 3 * 16 * 0.004 < total < time.monotonic() - began
     assert int(re.findall(r": 8 steps in .* computed (\d+)%", output)[0]) >= 70, "generation is whole"
@@ -328,7 +328,7 @@ def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(mach
     outputs = [each.finish() for each in (machine(*words, PAUSE="0.012"), first)]
     for one, other in zip(*map(weights, outputs), strict=True):
         assert one == pytest.approx(other, abs=1e-5), outputs
-    shares = [int(each) for each in re.findall(r"this one computed (\d+)%", "".join(outputs))]
+    shares = [int(each) for each in re.findall(r"this peer computed (\d+)%", "".join(outputs))]
     assert [share < 90 for share in shares] == [True] * 4, outputs
     assert "speedup of the whole `with` block: " in outputs[1], outputs
 
@@ -349,7 +349,7 @@ def test_the_files_of_a_late_machine_are_right_or_absent(machine: Start, open_en
         (tmp_path / name).mkdir()
         started.append(machine(*words, name, folder=tmp_path / name))
         started[-1].wait_for("as peer")
-    started[1].wait_for("has fast-forwarded")
+    started[1].wait_for("this peer fast-forwarded")
     started[1].wait_for_more("^step ", 5)
     open_end.end()
     first, late = (each.finish() for each in started)

@@ -74,8 +74,8 @@ def test_a_command_shares_the_training_of_its_child_and_writes_once(machine: Sta
     output = machine(*words, "launch", str(results), "8", folder=home, PATH=path).finish()
     assert_written_once(home, results, 8)
     assert len([*results.glob("run-*")]) == 1
-    assert "2 machines: " in output
-    assert "child process (true download.py); if that trains, its work is not shared" in output
+    assert "2 peers: speedup " in output
+    assert "child process (true download.py); training in a child process is not distributed" in output
     assert "exit code" not in output
     assert "without a step" not in output
 
@@ -88,11 +88,11 @@ def test_the_results_in_a_shared_folder_outlive_the_machine_that_writes_them(
     first.wait_until_ahead("^step ")
     second = machine(*words, folder=home)
     second.wait_for("connected to|joined")
-    second.wait_for("has fast-forwarded")
+    second.wait_for("this peer fast-forwarded")
     assert len([*home.glob("out/run-*")]) == 1
     os.kill(first.pid, signal.SIGKILL)  # only the command, which must take its script with it
     first.finish(-signal.SIGKILL)
-    second.wait_for("writes the results from now on")
+    second.wait_for("takes over writing the results")
     output_of_first = first.output
     second.wait_for_more("^step ", 5)
     open_end.end()

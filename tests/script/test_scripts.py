@@ -148,7 +148,7 @@ def test_a_machine_that_joins_a_trainer_late_has_the_result_of_one(
     first = start_in(machine, tmp_path / "first", *words, PAUSE="0.016", STEPS=steps)
     first.wait_for("'eval_loss'")
     late = start_in(machine, tmp_path / "late", *words, PAUSE="0.016", STEPS=steps)
-    late.wait_for("has fast-forwarded")
+    late.wait_for("this peer fast-forwarded")
     late.wait_for_more("'loss'", 10)
     open_end.end()
     outputs = [each.finish() for each in (first, late)]
@@ -169,7 +169,7 @@ def test_a_killed_fine_tuning_continues_from_its_checkpoint(machine: Start, open
     open_end.end()
     output = resumed.finish()
     alone = start_in(machine, tmp_path / "alone", path, PAUSE="0", STEPS=steps).finish()
-    assert "has fast-forwarded" in output
+    assert "this peer fast-forwarded" in output
     assert_same(results(output)["trl_sft"], results(alone)["trl_sft"])
 
 
@@ -178,5 +178,5 @@ def test_with_gossip_two_processes_end_with_the_same_weights(script: str, machin
     words = *RUN, "--local", "2", "--log-dir", "logs", "--algorithm", "dpsgd", str(SCRIPTS / f"{script}.py")
     machine(*words, PAUSE="0.005").finish(seconds=LIMIT_SECONDS)
     first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in range(2))
-    assert "got the mean of all models" in first
+    assert "its loop, the script received the averaged" in first
     assert results(first)[script]["weights"] == results(second)[script]["weights"]

@@ -97,7 +97,7 @@ def test_a_restarted_script_reads_a_pipe_again(tmp_path: Path) -> None:
         for source in (Recorder(str(tmp_path)), Replayer(str(tmp_path), "ended"), Recorder(str(tmp_path))):
             assert [source.read(2) for _ in range(5)] == [b"ab", b"c", b"de", b"f", b""]
         (tmp_path / "0").unlink()
-        with pytest.raises(OSError, match="too large to keep"):
+        with pytest.raises(OSError, match="too large to replay"):
             Recorder(str(tmp_path)).read(1)
 
 

@@ -95,7 +95,7 @@ class TestProcesses:
     def test_with_gossip_both_end_with_the_same_weights(self, machine: Start, tmp_path: Path) -> None:
         machine(*TWO, "--torchrun", "--algorithm", "dpsgd", "--log-dir", "logs", SCRIPT, "plain").finish()
         first, second = (path.read_text() for path in (tmp_path / "logs").iterdir())
-        assert "got the mean of all models" in first
+        assert "its loop, the script received the averaged" in first
         assert results(first)["plain"]["weights"] == results(second)["plain"]["weights"]
 
     @pytest.mark.parametrize("name", ["fully_sharded", "wrapped_in_fsdp"])

@@ -148,8 +148,8 @@ def test_the_least_share_is_zero_if_a_peer_never_contributes() -> None:
     console = Console(record=True, width=140, file=StringIO())
     console.print(live.summary(report, None))
     text = console.export_text()
-    assert re.search(r"wasted share +25\.0%", text)
-    assert re.search(r"least share +0% .*peer 3", text)
+    assert re.search(r"wasted work +25\.0%", text)
+    assert re.search(r"min data share +0% .*peer 3", text)
     assert "the parameter server's model" in text
     assert "mean model" not in text
 

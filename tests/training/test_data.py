@@ -66,7 +66,7 @@ def test_a_partition_is_the_same_on_every_machine_and_differs_by_seed() -> None:
 def test_invalid_arguments_raise_errors_that_name_them() -> None:
     for arguments, message in (
         ((LABELS, 2, "shard", 1.0, 0), "did you mean 'shards'"),
-        ((LABELS[:3], 4, "iid", 1.0, 0), "3 samples cannot be divided among 4 peers"),
+        ((LABELS[:3], 4, "iid", 1.0, 0), "3 samples cannot be partitioned among 4 peers"),
         ((LABELS, 4, "dirichlet", 0.0, 0), "alpha is 0.0"),
     ):
         with pytest.raises(PartitionError, match=message):

@@ -170,7 +170,9 @@ async def test_the_connecting_peer_reports_that_the_other_one_has_another_secret
     monkeypatch.setattr(client.transport, "_connect_seconds", 0.01)
     client.transport.connect({1 - connecting: server.address})
     await client.recorder.until(lambda: bool(client.recorder.refused))
-    sentence = f"the peer at {server.address} has another secret; use that of its cluster (--secret-file FILE)"
+    sentence = (
+        f"the peer at {server.address} has a different secret; use the secret of its cluster (--secret-file FILE)"
+    )
     assert client.recorder.refused == [(1 - connecting, "secret", sentence)]
     assert not server.recorder.refused, "clients without a valid certificate must not cause events"
 
@@ -188,7 +190,7 @@ async def test_a_client_distinguishes_a_wrong_secret_from_an_absent_peer(server:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # it does not listen
         for address, keyring, error, sentence in (
-            (server.address, new_keyring(), NotAdmitted, "has another secret"),
+            (server.address, new_keyring(), NotAdmitted, "has a different secret"),
             (f"127.0.0.1:{closed.getsockname()[1]}", KEYRING, PeerUnreachable, "no peer answers"),
         ):
             async with PeerClient(address, keyring.credentials()) as client:

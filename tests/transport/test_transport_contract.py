@@ -334,7 +334,7 @@ async def test_the_last_control_message_before_stop_arrives(rig: Rig) -> None:
     [
         ({"run": "other"}, "run", "peer 1 belongs to run other", "peer 0 belongs to run run"),
         ({"num_peers": 3}, "num_peers", "peer 1 expects 3 peers", "peer 0 expects 2 peers"),
-        ({"fingerprint": "beef"}, "fingerprint", "peer 1 trains another model", "peer 0 trains another model"),
+        ({"fingerprint": "beef"}, "fingerprint", "peer 1 trains a different model", "peer 0 trains a different model"),
         ({"settings": {"lr": "0.2"}}, "lr", "peer 1 has --lr 0.2, but this peer has --lr 0.1", "peer 0 has --lr 0.1"),
         ({"settings": {}}, "lr", "peer 1 has no --lr, but this peer has --lr 0.1", "peer 0 has --lr 0.1"),
     ],

@@ -103,4 +103,4 @@ def test_a_newer_checkpoint_that_appears_later_is_kept_and_reported(
         run_peers(lambda loop: begin(config(**values), delays, rounds=1))
     aside = folder / f"peer-{PEERS - 1}-old-1"
     assert (aside / newest.name).read_bytes() == (checkpoints / f"peer-{PEERS - 1}" / newest.name).read_bytes()
-    assert f"had checkpoints of a later state than this run begins with; they are in {aside} now" in caplog.text
+    assert f"had checkpoints that are newer than this run's initial state; they were moved to {aside}" in caplog.text

@@ -55,6 +55,9 @@ app = typer.Typer(
 Task = Annotated[
     str | None, typer.Option("--task", metavar="MODULE:CLASS", help="Task of the run; needed if it is not built in")
 ]
+PlugIn = Annotated[
+    str | None, typer.Option(metavar="MODULE:CLASS", help="Plug-in of the run; naming it allows its code to run here")
+]
 AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run")]
 AsJson = Annotated[bool, switch("--json", "Print JSON")]
 console = make_console()
@@ -250,11 +253,18 @@ def peer(config: Config) -> None:
 
 @app.command(cls=JoinCommand)
 @with_options(JOIN_OPTIONS)
-def join(config: Config, address: AnyPeer, task: Task = None, announce: script.Announce = None) -> None:
+def join(
+    config: Config,
+    address: AnyPeer,
+    task: Task = None,
+    algorithm: PlugIn = None,
+    topology: PlugIn = None,
+    announce: script.Announce = None,
+) -> None:
     """Join a running task from this host, in place of a missing peer. For a script, use `grapevine run --join`."""
     from grapevine.cli.join import join
 
-    join(address, config, console, task, announce)
+    join(address, config, console, task, announce, algorithm=algorithm, topology=topology)
 
 
 @app.command()

@@ -56,7 +56,7 @@ def _timing_summary(report: dict[str, Any]) -> str:
     """Return the summary of a run with the task `timing`, which simulates only times and trains no model."""
     wasted = f", {report['wasted_fraction']:.1%} of all gradients dropped" if report["wasted_fraction"] else ""
     share = report["least_share"]
-    least = "" if share is None else f", least share {share:.0%} (peer {report['least_share_peer']})"
+    least = "" if share is None else f", min data share {share:.0%} (peer {report['least_share_peer']})"
     return (
         f"{report['rounds']} rounds, {report['samples']:,} samples in {report['wall_seconds']:.2f} virtual s "
         f"({report['samples'] / report['wall_seconds'] if report['wall_seconds'] else 0:,.0f} samples/s), "

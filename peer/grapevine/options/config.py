@@ -78,7 +78,7 @@ REMOVED_OPTIONS = {
     "nonfinite_limit": "it is always 10",
     "deadline_mads": "it is always 4",
     "reflection": "there is no gRPC reflection",
-    "data_plane": "vectors take shared memory on one machine, and gRPC between machines",
+    "data_plane": "tensors use shared memory within a host, and gRPC between hosts",
     "data_port": "one port is enough",
 }
 
@@ -133,23 +133,23 @@ class Config(BaseModel):
     # when a round ends
     closing: Literal["barrier", "first", "quorum", "deadline", "none"] = Field(
         "first",
-        description="When a round ends. first: when the first peer has finished its batch; barrier: when all peers have; quorum: when a "
-        "share of the neighbours has; deadline: after a time limit; none: each peer has its own rounds "
+        description="When a round ends. first: when the first peer finishes its batch; barrier: when all peers do; quorum: when a "
+        "fraction of the neighbours do; deadline: after a time limit; none: rounds are asynchronous "
         "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first) [alike]",
     )
     round_timeout: float = Field(
         300.0,
         gt=0,
-        description="Longest duration of a round in seconds, with every --closing. Raise it for slow links",
+        description="Maximum duration of a round in seconds, with any --closing. Raise it for slow links",
     )
     in_flight: Literal["carry", "redo", "drain"] = Field(
         "carry",
         description="What happens to a gradient that is not finished when the round ends. carry: it counts in the next round; "
-        "redo: it is computed again, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
+        "redo: it is recomputed, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
     )
     weighting: Literal["samples", "peers"] = Field(
         "peers",
-        description="How much the data of a peer counts. peers: the same for all peers; samples: in proportion to the samples that the "
+        description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the "
         "peer has computed [alike]",
     )
 
@@ -162,14 +162,14 @@ class Config(BaseModel):
     batch_size: int = Field(
         16,
         ge=1,
-        description="Number of samples for one optimizer step. Use the one that suits a single machine: with shared-batch, all peers "
-        "share this batch, and with other algorithms each peer has its own",
+        description="Number of samples for one optimizer step. Use the same value as on a single machine. With shared-batch, this is "
+        "the global batch size; with other algorithms, it is the batch size per peer",
     )
     chunks: int = Field(
         CHUNKS,
         ge=1,
-        description="Number of parts (chunks) of a batch. If a round ends early, the finished parts count. shared-batch needs no chunks; "
-        "only --chunk-seconds depends on them",
+        description="Number of micro-batches (chunks) per batch. If a round ends early, the finished ones count. With shared-batch, "
+        "this only affects --chunk-seconds",
     )
     lr: float = Field(0.1, gt=0, description="Learning rate [alike]")
     optimizer: str = Field(
@@ -177,8 +177,8 @@ class Config(BaseModel):
     )
     partition: Literal["iid", "sorted", "shards", "dirichlet", "own"] = Field(
         "iid",
-        description="How the training data is divided among the peers. iid: at random; sorted, shards, dirichlet: the peers get "
-        "different classes; own: each machine has its own data set and trains on all of it [alike]",
+        description="How the training data is partitioned among the peers. iid: at random; sorted, shards, dirichlet: non-IID, "
+        "by class label; own: federated training, in which each peer has its own dataset [alike]",
     )
     trainer: Literal["auto", "thread", "process"] = Field(
         "auto",
@@ -187,13 +187,13 @@ class Config(BaseModel):
     )
     device: str = Field(
         "cpu",
-        description="Device that computes gradients: cpu, cuda, mps, xpu. The peers take the GPUs of a machine in turn; cuda:1 selects one",
+        description="Device that computes gradients: cpu, cuda, mps, xpu. A host's GPUs are assigned round-robin; cuda:1 selects one",
     )
 
     # emulated devices
     scenario: str = Field(
         "none",
-        description="Emulate slow machines or a slow network: none, one-4x, one-10x, exp, hetero-1-to-4, bimodal, pareto, "
+        description="Emulate heterogeneous machines or a slow network: none, one-4x, one-10x, exp, hetero-1-to-4, bimodal, pareto, "
         "pause, wan, or a TOML file with your own scenario",
     )
     straggler: tuple[str, ...] = Field(
@@ -204,24 +204,22 @@ class Config(BaseModel):
     chunk_seconds: float = Field(
         0.0,
         ge=0,
-        description="Emulate the speed of a machine: each part (chunk) of a batch takes this number of seconds. 0: as fast as possible",
+        description="Emulate the speed of a device: each micro-batch (chunk) takes this many seconds. 0: as fast as possible",
     )
 
     # when to stop
     target_loss: float | None = Field(
         None, gt=0, description="Stop when the loss of the mean model has fallen to this value"
     )
-    max_rounds: int | None = Field(None, ge=1, description="Stop after this number of rounds")
+    max_rounds: int | None = Field(None, ge=1, description="Stop after this many rounds")
     max_samples: int | None = Field(
         None,
         ge=1,
-        description="Stop when the cluster has trained on this number of samples. The learning-rate schedule of a task can use this number",
+        description="Stop when the cluster has trained on this many samples. The learning-rate schedule of a task can use this number",
     )
-    max_seconds: float | None = Field(None, gt=0, description="Stop after this number of seconds of training")
+    max_seconds: float | None = Field(None, gt=0, description="Stop after this many seconds of training")
     eval_every: float = Field(0.25, gt=0, description="Seconds between two evaluations of the mean model")
-    eval_samples: int = Field(
-        2000, ge=0, description="Evaluate models on this number of random samples; 0: on all samples"
-    )
+    eval_samples: int = Field(2000, ge=0, description="Evaluate models on this many random samples; 0: on all samples")
     report: Path | None = Field(None, description="JSON file for the results of the run (the report)")
     track: Literal["tensorboard", "wandb", "mlflow"] | None = Field(
         None, description="Send losses and metrics to this experiment tracker"
@@ -233,7 +231,7 @@ class Config(BaseModel):
     )
     checkpoint: Path | None = Field(
         None,
-        description="Folder in which each peer regularly saves its state (checkpoints), to continue after an interruption",
+        description="Folder in which each peer saves checkpoints, so that the run can resume after an interruption",
     )
     checkpoint_every: float = Field(30.0, gt=0, description="Seconds between two checkpoints")
     resume: str = Field(
@@ -256,7 +254,7 @@ class Config(BaseModel):
     secret_file: Path | None = Field(
         None,
         description="File with the secret of the cluster, which `grapevine secret` creates (default: the variable GRAPEVINE_SECRET; on "
-        "a single machine, a file that Grapevine creates for you)",
+        "a single host, a file that Grapevine creates for you)",
     )
     certificates: Path | None = Field(
         None,
@@ -280,22 +278,22 @@ class Config(BaseModel):
     )
     preset: Literal["local", "lan", "wan"] = Field(
         "local",
-        description="How long a peer waits for others, by their distance. local: all peers are on one machine; lan: in one building; "
-        "wan: far apart",
+        description="Network timeouts. local: all peers are on one host; lan: on a local network; "
+        "wan: on a wide-area network",
     )
     min_peers: int | None = Field(
         None,
         ge=1,
-        description="Begin to train when this number of peers is connected. The others join later (default: all peers; after "
+        description="Start training when this many peers are connected. The others join later (default: all peers; after "
         "--start-timeout, more than half of them)",
     )
-    start_timeout: float = Field(60.0, gt=0, description="How many seconds a peer waits until all peers are connected")
+    start_timeout: float = Field(60.0, gt=0, description="Seconds to wait at startup for all peers to connect")
     log_level: Literal["debug", "info", "warning", "error"] = Field(
-        "warning", description="Log messages of this level and of the more serious ones"
+        "warning", description="Minimum level of log messages"
     )
     log_format: Literal["text", "json"] = Field(
         "text",
-        description="Format of the log. text: lines for people; json: one JSON object per line, on standard error",
+        description="Format of the log. text: human-readable; json: one JSON object per line, on standard error",
     )
     tracing: bool = Field(
         False,
@@ -338,7 +336,7 @@ class Config(BaseModel):
     def _listen(cls, value: str) -> str:
         host, _, port = value.rpartition(":")
         if not host or not port.isdecimal() or int(port) > 65535:
-            raise ValueError("write HOST:PORT; 0.0.0.0 means all addresses of this machine, and port 0 any free port")
+            raise ValueError("write HOST:PORT; 0.0.0.0 means all addresses of this host, and port 0 any free port")
         return value
 
     @field_validator("wire_dtype")

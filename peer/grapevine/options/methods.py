@@ -66,14 +66,12 @@ NO_OPTIONS = Options()
 
 # Algorithms
 
-Steps = Annotated[
-    int, Field(ge=1, description="Number of optimizer steps that a peer makes between two exchanges [alike]")
-]
+Steps = Annotated[int, Field(ge=1, description="Number of local optimizer steps between two synchronizations [alike]")]
 OuterRate = Annotated[
     float,
     Field(
         gt=0,
-        description="The mean change of the peers in a round is multiplied by this factor [alike]",
+        description="Learning rate of the outer optimizer, which applies the peers' average update after each round [alike]",
     ),
 ]
 OuterMomentum = Annotated[
@@ -81,7 +79,7 @@ OuterMomentum = Annotated[
     Field(
         ge=0,
         lt=1,
-        description="Momentum between rounds: this share of a round's change is repeated in the next round [alike]",
+        description="Momentum of the outer optimizer [alike]",
     ),
 ]
 Budget = Annotated[
@@ -89,7 +87,7 @@ Budget = Annotated[
     Field(
         gt=0,
         le=1,
-        description="Average share of the graph's matchings (groups of edges) that are active in a round [alike]",
+        description="Communication budget: average fraction of the matchings (sets of disjoint edges) that are active per round [alike]",
     ),
 ]
 
@@ -107,7 +105,7 @@ class MixingOptions(LocalStepsOptions):
         default=None,
         gt=0,
         le=1,
-        description="How far a round moves the model towards those of the neighbours, from 0 to 1. With a too large value, training "
+        description="How far a round moves the model towards those of the neighbours, from 0 to 1. If it is too large, training "
         "diverges. Needs --wire-dtype int8 or top-k:R, except with noloco (default: 1 for int8 and noloco, R for top-k:R) [alike]",
     )
 
@@ -129,12 +127,12 @@ class RandomGraphs(Options):
 class Compressing(Options):
     compress: bool = Field(
         default=False,
-        description="For slow links: send low-rank gradients with 8 bits (PowerSGD). This changes the result a little [alike]",
+        description="For slow links: compress gradients with PowerSGD and int8 quantization. This changes the result slightly [alike]",
     )
     compress_ratio: float = Field(
         default=COMPRESS_RATIO,
         ge=4,
-        description="With --compress, the gradients of matrices get so many times smaller. 4: they only get the 8 bits [alike]",
+        description="PowerSGD compression ratio of --compress. Use 4 for int8 quantization alone [alike]",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
@@ -146,7 +144,7 @@ class Compressing(Options):
 class RingOptions(Compressing, LocalStepsOptions):
     def conflict(self, config: RunOptions) -> str | None:
         if self.compress and self.local_steps > 1:
-            return "--compress: with --local-steps, models travel instead of gradients; use --wire-dtype int8"
+            return "--compress: with --local-steps, peers exchange models instead of gradients; use --wire-dtype int8"
         return super().conflict(config)
 
 
@@ -155,8 +153,8 @@ class SharedBatchOptions(Compressing):
     shares_batches: ClassVar[bool] = True
     whole_batches: bool = Field(
         default=False,
-        description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
-        "better, not shorter [alike]",
+        description="Treat --batch-size as the batch size per peer, as DDP does. The global batch grows with the number of peers, "
+        "and steps do not get faster [alike]",
     )
 
     @classmethod
@@ -255,7 +253,7 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
     backup_workers: int = Field(
         default=0,
         ge=0,
-        description="Do not wait for this number of slowest peers in each round, and drop their gradients [alike]",
+        description="Number of stragglers that a round does not wait for. Their gradients are dropped [alike]",
     )
 
     @classmethod
@@ -274,7 +272,7 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
         if config.closing != "barrier":
             return f"--backup-workers: this option needs --closing barrier, not {config.closing}; leave --closing out"
         if config.in_flight == "carry":
-            return "--backup-workers: this option needs --in-flight redo or drain, because gradients of an older model must not count"
+            return "--backup-workers: this option needs --in-flight redo or drain, because stale gradients must not be applied"
         if self.backup_workers >= config.num_computing:
             return f"--backup-workers: only {config.num_computing} peers compute gradients; use a smaller number"
         return super().conflict(config)
@@ -286,11 +284,11 @@ class AsyncSGDOptions(HasParameterServer):
         default=0,
         ge=0,
         le=1000,
-        description="For experiments: use each gradient only after this number of newer gradients has arrived [alike]",
+        description="For experiments: delay each gradient until this many newer gradients have arrived [alike]",
     )
     staleness_aware_lr: bool = Field(
         default=False,
-        description="Divide the learning rate of a gradient by the number of model updates since its computation began [alike]",
+        description="Divide the learning rate of a gradient by its staleness, measured in model updates [alike]",
     )
 
 
@@ -349,7 +347,7 @@ class Geometric(Options):
     radius: float | None = Field(
         default=None,
         gt=0,
-        description="Each peer has a random place in a unit square. Two peers are neighbours if their distance is at most this value "
+        description="Each peer has a random position in a unit square. Two peers are neighbours if their distance is at most this value "
         "(default: large enough to "
         "connect all peers) [alike]",
     )
@@ -359,7 +357,7 @@ class Base(Options):
     base_k: int = Field(
         default=1,
         ge=1,
-        description="Largest number of neighbours of a peer in one round. With more, all models become equal sooner [alike]",
+        description="Maximum number of neighbours of a peer in one round. A higher value reaches consensus in fewer rounds [alike]",
     )
 
 
@@ -368,7 +366,7 @@ class QuorumOptions(Options):
         default=0.5,
         gt=0,
         le=1,
-        description="End the round of a peer when this share of its neighbours has finished [alike]",
+        description="End the round of a peer when this fraction of its neighbours has finished [alike]",
     )
 
 
@@ -376,7 +374,7 @@ class DeadlineOptions(Options):
     round_deadline: float | None = Field(
         default=None,
         gt=0,
-        description="Longest duration of a round in seconds (default: follows from the durations of the last rounds)",
+        description="Maximum duration of a round in seconds (default: estimated from recent rounds)",
     )
 
 
@@ -384,7 +382,7 @@ class Dirichlet(Options):
     alpha: float = Field(
         default=0.5,
         gt=0,
-        description="How evenly --partition dirichlet divides the classes among the peers. A smaller value is more uneven [alike]",
+        description="Concentration parameter of --partition dirichlet. A smaller value makes the data more non-IID [alike]",
     )
 
 

@@ -9,9 +9,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-#: The largest number of machines that share their batches. A gossip run has so many slots if its size is open.
+#: The maximum number of peers with shared-batch. An elastic gossip run also has this many slots.
 SLOTS: Final = 32
-#: BatchNorm is as good with so many samples on each machine as with the whole batch (Wu and He 2018, arXiv 1803.08494).
+#: BatchNorm is as good with this many samples per peer as with the whole batch (Wu and He 2018, arXiv 1803.08494).
 MIN_BATCH_NORM: Final = 16
 COMPRESS_RATIO: Final = 64.0
 #: The options for the log and the traces of a script's daemon.

@@ -56,7 +56,7 @@ OF_GOSSIP: Final = (
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
-_OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
+_OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
 REFUSED: Final = {
     "qg-dsgdm": _OWN_STEP,
@@ -71,7 +71,7 @@ _REASONS: Final = {
     ("scenario", "straggler", "chunk_seconds"): "only a task can run on emulated devices",
     ("peer", "addresses"): "scripts find their cluster with --join",
     ("resume",): "a script always continues from the folder of --checkpoint",
-    ("head_computes",): "each machine runs the script, so the parameter server computes too",
+    ("head_computes",): "each peer runs the script, so the parameter server computes too",
     (
         "backup_workers",
     ): "the steps of a script can't be dropped, but with --closing first no peer waits for a slow one",
@@ -157,7 +157,7 @@ class ScriptOptions:
         """Return the defaults for the number of peers of a gossip run."""
         algorithm, peers = self.implied["algorithm"], self.given.get("peers")
         if peers is not None and not is_open and peers != total:
-            raise ConfigError(f"--peers: without --join, all peers run on this machine; write --local {peers}")
+            raise ConfigError(f"--peers: without --join, all peers run on this host; write --local {peers}")
         if (size := peers or total or 0) > 1:
             return {"peers": size}
         if has_open_size(algorithm, self.given.get("partition")):
@@ -169,7 +169,7 @@ class ScriptOptions:
         if self.given.get("min_peers", 1) > 1:
             return {"peers": self.given["min_peers"]}
         who = "--partition own" if algorithm in OPEN_SIZE else f"the graph of {algorithm}"
-        raise ConfigError(f"--peers: {who} needs the number of all processes; add --peers N")
+        raise ConfigError(f"--peers: {who} needs the total number of peers; add --peers N")
 
 
 def read_options(
@@ -266,7 +266,7 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     if config.in_flight == "redo":
         yield "--in-flight: a step of a script can't be undone, so redo is impossible; use carry or drain"
     if config.partition not in ("iid", "own"):
-        yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
+        yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a dataset on each peer"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
     for name in (
@@ -288,7 +288,7 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     if given.get("trusted_network") and given.get("compress"):
         yield "--trusted-network: this option has no effect with --compress; leave one of the two out"
     if given.get("compress") and given.get("full_precision"):
-        yield "--full-precision: --compress rounds the gradients; leave one of the two out"
+        yield "--full-precision: --compress quantizes the gradients; leave one of the two out"
 
 
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
@@ -299,9 +299,9 @@ def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]
     wire_dtype = config.wire_dtype or ("int8" if config.algorithm == "choco-sgd" else "fp32")
     if given.get("full_precision") and wire_dtype != "fp32":
         lossy = f"--wire-dtype {wire_dtype}" if config.wire_dtype else cause
-        yield f"--full-precision: {lossy} rounds the values; leave one of the two out"
+        yield f"--full-precision: {lossy} uses lossy compression; leave one of the two out"
     if config.compression and wire_dtype != "fp32":
-        yield "--wire-dtype: --compress has its own 8 bits; leave one of the two out"
+        yield "--wire-dtype: --compress already quantizes to int8; leave one of the two out"
     if config.partition == "own" and config.algorithm == "al-dsgd":
         yield "--algorithm: al-dsgd sends the loss to the neighbours, but --partition own keeps it private; use dpsgd"
 
@@ -312,15 +312,15 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
         if name in OF_GOSSIP and name not in (*unchanged, *CHOICE_OPTIONS):
             yield f"{flag(name)}: this option has no effect on a script with shared-batch; {cure}"
     if given.get("partition") == "own":
-        yield f"--partition: with shared-batch, all machines need the same data; {cure}"
+        yield f"--partition: with shared-batch, all peers need the same data; {cure}"
     if "compress_ratio" in given.keys() - unchanged and not given.get("compress"):
         yield "--compress-ratio: this option needs --compress"
     if given.get("min_peers", 1) > SLOTS:
-        yield f"--min-peers: a cluster has at most {SLOTS} machines with shared-batch, not {given['min_peers']}"
+        yield f"--min-peers: a cluster has at most {SLOTS} peers with shared-batch, not {given['min_peers']}"
     if given.get("whole_batches") or given.get("split") == "loader":
         yield from _loader_conflicts(given, "--whole-batches" if given.get("whole_batches") else "--split loader")
         if given.get("tracing"):
-            yield "--tracing: a script that splits its loader records no spans; leave it out"
+            yield "--tracing: loader sharding records no spans; leave it out"
 
 
 def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:

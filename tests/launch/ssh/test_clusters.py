@@ -143,7 +143,7 @@ def test_a_warning_signal_without_a_handler_ends_the_command(lab: Lab) -> None:
     run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
     wait_for_step(lab, 9, *NAMES[1:])
     run.process.send_signal(signal.SIGUSR2)
-    assert "starts again" not in run.finish(128 + signal.SIGUSR2).err
+    assert "restarting it" not in run.finish(128 + signal.SIGUSR2).err
 
 
 def test_the_hostfile_of_the_guide_works_in_a_shared_folder(lab: Lab, expected: Expected) -> None:
@@ -168,7 +168,7 @@ def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Ex
     run.wait_for("step 19")
     wait_until(lambda: (lab.project.parent / "logs/alice.log").read_text().count("step 9 ") == 2)
     lab.kill("bob", "script_process")
-    run.wait_for("the script on bob ended with exit code 137; it starts again")
+    run.wait_for("the script on bob ended with exit code 137; restarting it")
     (lab.folder / "go.2").touch()
     expected.check(run.finish(), lab.project)
     assert run.out.splitlines()[0] == f"words {json.dumps(words)} good day"
@@ -191,7 +191,7 @@ def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(
     else:
         run.wait_for("waiting for the script on bob, carol|waiting for the script on carol, bob")
         (lab.folder / "go").touch()
-        run.wait_for("the script on alice has ended with fewer steps")
+        run.wait_for("the script on alice ended with fewer steps")
     (lab.folder / "go.2").touch()
     expected.check(run.finish(), lab.project)
     assert 'words ["2"]' in (lab.project.parent / "logs/carol.log").read_text()
@@ -205,8 +205,8 @@ def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: E
     (lab.home("carol") / "env").symlink_to(sys.prefix)
     done = lab.start(f"{RUN} --python '~/env/bin/python' train.py --epochs 3").finish()
     expected.check(done, lab.project)
-    assert re.search("alice takes no part: it has no ~/env/bin/python; install Python .* --python", done.err)
-    assert re.search("bob takes no part: its .*env/bin/python lacks Grapevine .*; add --install", done.err)
+    assert re.search("alice is excluded from the run: it has no ~/env/bin/python; install Python .* --python", done.err)
+    assert re.search("bob is excluded from the run: its .*env/bin/python lacks Grapevine .*; add --install", done.err)
 
 
 def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab: Lab, expected: Expected) -> None:
@@ -216,8 +216,8 @@ def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab
     lab.start(f"exec python -m http.server --bind {lab.address('bob')} 7000", on="bob").wait_for("Serving")
     done = lab.start(f"{RUN} train.py --epochs 3 --needs rare").finish()
     expected.check(done, lab.project)
-    assert re.search("alice takes no part: its .* lacks the module rare; add --install", done.err)
-    assert re.search("bob takes no part: it can't listen on port 7000: .* --port", done.err)
+    assert re.search("alice is excluded from the run: its .* lacks the module rare; add --install", done.err)
+    assert re.search("bob is excluded from the run: it can't listen on port 7000: .* --port", done.err)
 
 
 @needs_iptables
@@ -260,7 +260,7 @@ def test_without_port_forwarding_one_host_must_be_reachable_at_its_host_name(lab
     lab.accept_only_ssh("alice", "bob")
     command = "exec grapevine run --hosts alice,bob --min-peers 2 train.py --epochs 3"
     (line,) = lab.start(command).finish(ExitCode.CONFIG).err.splitlines()
-    assert re.search("bob can't take part: .* its sshd forbids port forwarding .*AllowTcpForwarding", line)
+    assert re.search("bob can't join the run: .* its sshd forbids port forwarding .*AllowTcpForwarding", line)
 
     public, private, config = "10.80.0.1", lab.address("bob"), lab.folder / "ssh_config"
     config.write_text(config.read_text().replace(private, public))
@@ -327,10 +327,10 @@ def test_failures_of_jump_hosts_and_another_version_are_named(lab: Lab) -> None:
     )
     run = lab.start(f"grapevine run --hosts {','.join(routes)},ssh://carol:22 train.py").finish(2)
     assert f"closed: ssh: connect to host {lab.address('alice')} port 23: Connection refused" in run.err
-    assert f"denied takes no part: absent@{lab.address('alice')}: Permission denied" in run.err
+    assert f"denied is excluded from the run: absent@{lab.address('alice')}: Permission denied" in run.err
     assert "behind: its jump host can't connect to it: connect failed: Connection refused" in run.err
-    assert "mute: its jump host or ProxyCommand has closed the connection" in run.err
-    assert "carol:22 takes no part: it has Grapevine 0.0.7, but this machine has" in run.err
+    assert "mute: its jump host or ProxyCommand closed the connection" in run.err
+    assert "carol:22 is excluded from the run: it has Grapevine 0.0.7, but the local host has" in run.err
 
 
 def test_results_that_cannot_be_written_here_stay_on_the_host(lab: Lab, expected: Expected) -> None:

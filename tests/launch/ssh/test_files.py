@@ -63,7 +63,7 @@ def test_a_large_folder_is_copied_only_on_request(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr("grapevine.launch.ssh.folder.MAX_MEGABYTES", 0.001)
     monkeypatch.chdir(tmp_path)
     write(tmp_path, "train.py", "images/1", "images/2", text="x" * 400)
-    with pytest.raises(ConfigError, match="above all in images; add --copy images"):
+    with pytest.raises(ConfigError, match="mostly in images; add --copy images"):
         copied(tmp_path)
     assert "images/2" in copied(tmp_path, "images")
 
@@ -168,7 +168,7 @@ async def test_a_second_host_adds_only_what_the_first_has_unsaved(rig: Rig) -> N
     write(rig.there, "log.csv", "best.pt", text="first")
     await rig.bring()
     write(rig.there, "log.csv", "best.pt", "step-5.pt", text="second")
-    await rig.bring(lacking="still the older file: best.pt; take them from another machine")
+    await rig.bring(lacking="still the older file: best.pt; copy these files from another peer")
     assert [(rig.here / name).read_text() for name in ("log.csv", "best.pt", "step-5.pt")] == [
         "first",
         "second",
@@ -268,7 +268,7 @@ async def test_a_link_that_leaves_the_folder_is_named_once_and_left_out(rig: Rig
     await rig.bring()
     await rig.bring()
     assert sorted(os.listdir(rig.here)) == ["here", "log.csv", "train.py"]
-    assert rig.notices == [f"the link out is left out, because it leads to {target}"]
+    assert rig.notices == [f"the link out is skipped, because it points to {target}"]
 
 
 async def test_a_host_cannot_write_into_the_repository(rig: Rig) -> None:

@@ -51,7 +51,7 @@ def test_the_option_and_the_file_have_the_same_forms(text: str, hosts: list[Host
         ("--hosts ,", "--hosts: there is no host"),
         ("--hosts a:0", "'a:0' is not a host"),
         ("--hosts a,-v", "'-v' is not a host"),
-        ("--hosts a:22", "write ssh://a:22 for the port of ssh"),
+        ("--hosts a:22", "write ssh://a:22 for the ssh port"),
         ("--hosts [::1]:7000", "7000 looks like a port"),
         *(
             (f"--hosts {each}", "is not a host")

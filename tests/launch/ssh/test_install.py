@@ -262,5 +262,5 @@ async def test_an_old_python_and_a_cache_without_room_are_named(world: World, tm
     with pytest.raises(Unusable, match=r"old is Python 3\.9\.2; install Python 3\.11 or newer"):
         await world.install(python=str(old))
     write(world.home / ".cache")
-    with pytest.raises(Unusable, match=r"can't make its environment: .*XDG_CACHE_HOME"):
+    with pytest.raises(Unusable, match=r"can't create its environment: .*XDG_CACHE_HOME"):
         await world.install()

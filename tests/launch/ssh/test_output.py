@@ -120,4 +120,4 @@ def test_the_launcher_names_hosts_and_ssh_in_the_notices_about_links() -> None:
     )
     assert for_launcher(links, {"0": "alice", "1": "bob"}) == expected
     start = "started a cluster as peer 0"
-    assert for_launcher(f"{start}; other machines can join at 10.0.0.2:7000", {}) == start
+    assert for_launcher(f"{start}; other hosts can join at 10.0.0.2:7000", {}) == start

@@ -63,7 +63,7 @@ def test_the_table_of_scripts_shortens_only_names(width: int) -> None:
         update_rows(rows, {peer: reply})
     *header, first, second, legend = lines_of(rows, width)
     assert re.search(r"999999 .*█+▒+ +50%", first), first
-    assert "fast-forwards" in second
+    assert "fast-forwarding" in second
     assert ("[b]?" in second, "100%" in first) == (width >= 52,) * 2
     assert ("cuda:3" in first, "123456" in second) == (width >= 80,) * 2
     assert (host in first and device in first) == (width == 160)

@@ -213,12 +213,12 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         expect(page.locator("#facts")).to_contain_text("speedup1.4x")
         expect(page.locator("#reason")).to_have_text("The speedup is limited because bob is slow.")
         expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
-        expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sthe start 3.0 sthe link 1.0 s")
+        expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sstartup 3.0 scommunication 1.0 s")
         expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
-        expect(page.locator("#peer-2")).to_contain_text("fast-forwards7 steps behind")
+        expect(page.locator("#peer-2")).to_contain_text("fast-forwarding7 steps behind")
         expect(page.locator("#peer-2 [data-label^='samples redone']")).to_have_text("96")
         missing = (
-            "The data of peer 2 on bob have been missing for 12 s and 90 steps, because it has failed or is cut off."
+            "The data of peer 2 on bob have been missing for 12 s and 90 steps, because it failed or is unreachable."
         )
         expect(page.locator("#warnings p")).to_have_text([missing, "Peer 3 on <b>carol has other data."])
         assert not re.search(r"\bround(?!-trip)|mixing|exchanging", page.locator("body").inner_text())

@@ -116,7 +116,7 @@ def test_the_pause_between_two_loops_does_not_count() -> None:
 def test_only_a_site_that_is_missing_at_the_end_is_called_forgotten() -> None:
     assert MISSING["twice"][1].sentence(has_ended=True) == (
         "the data of peer 1 were missing at the END of the training, for the last 10 s and 100 steps (25 s and 250 steps in all), "
-        "because it has failed or is cut off; the model has probably forgotten them"
+        "because it failed or is unreachable; the model has probably forgotten them"
     )
     assert MISSING["restarted"][1].sentence(has_ended=True) == (
         "the data of peer 1 were missing for 15 s and 150 steps; it took part in the last 250 steps"

@@ -154,7 +154,7 @@ def check(simulation: Simulation, process: Process) -> None:
         assert script.optimizer.weights.equal(expected.optimizer.weights), f"{name} has wrong weights"
     elif process.outcome in (NO_WEIGHTS, "without weights"):
         assert process.slot != process.machine or not process.had_donor, f"{name}, although another machine had them"
-    elif "has come too late" in process.outcome:
+    elif "joined too late" in process.outcome:
         assert simulation.log_bytes < MAX_BYTES, name
     else:
         assert process.outcome in ("killed", "exited", "needless"), name
@@ -171,7 +171,7 @@ def simulate(schedule: Schedule, log: Callable[[str], object] | None = None) -> 
     simulation.run(2 * slowness * alone(schedule.job).trained_at + faulty + 200)
     for process in simulation.processes:
         check(simulation, process)
-    differing = [line for line in simulation.notices if "different" in line or "other options" in line]
+    differing = [line for line in simulation.notices if "different" in line]
     assert not differing, differing[0]
     return simulation
 

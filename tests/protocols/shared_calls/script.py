@@ -117,12 +117,12 @@ class Call(Work):
             self.sources.setdefault(entry.sources[shard], []).extend(rows)
         return sum(struct.unpack("d", each[1])[0] for each in shards)
 
-    def whole(self) -> tuple[Any, bytes]:
+    def run_replicated(self) -> tuple[Any, bytes]:
         data, _ = self.shard(range(ROWS))
         return struct.unpack("d", split(data)[1])[0], data
 
-    def plain(self) -> Any:
-        return self.whole()[0]
+    def run_unchanged(self) -> Any:
+        return self.run_replicated()[0]
 
 
 class Script:

@@ -89,7 +89,7 @@ def interrupt(*running: Machine) -> None:
 
 
 def resumed_at(output: str) -> int:
-    return int(re.findall(r"fast-forwarded to step (\d+), and has the weights of its checkpoint", output)[0])
+    return int(re.findall(r"fast-forwarded to step (\d+) and loaded the weights from its checkpoint", output)[0])
 
 
 def test_other_machines_continue_with_the_result_of_python(machine: Start, tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_other_machines_continue_with_the_result_of_python(machine: Start, tmp_p
     assert f"{newest} is truncated or damaged" in output
     assert resumed_at(output) == int(older.stem.removeprefix("script-")) > 3
     assert "not written" not in output
-    assert output.index("computes") > output.index("has fast-forwarded")
+    assert output.index("computes") > output.index("this peer fast-forwarded")
     last = torch.load(tmp_path / "last.pt")
     assert result(output) == pytest.approx(result(machine("train.py", PAUSE="0", **variables).finish()), abs=1e-5)
     torch.testing.assert_close(last, torch.load(tmp_path / "last.pt"))
@@ -118,8 +118,8 @@ def test_a_script_without_a_seed_continues_only_if_it_is_unchanged(machine: Star
     run = (*RUN, "--checkpoint", "moved")
     before = {each: each.read_bytes() for each in (tmp_path / "moved").glob("[!.]*")}
     assert "it belongs to `train.py`" in machine(*run, "train.py", "--more").finish(2)
-    assert "has other options of its optimizer" in machine(*run, "train.py", LR="0.02").finish(ExitCode.REFUSED)
-    assert "another first batch" in machine(*run, "train.py", SHIFT="1").finish(ExitCode.REFUSED)
+    assert "has different optimizer options" in machine(*run, "train.py", LR="0.02").finish(ExitCode.REFUSED)
+    assert "a different first batch" in machine(*run, "train.py", SHIFT="1").finish(ExitCode.REFUSED)
     (tmp_path / "layers.py").write_text(LAYERS + "# a comment")
     assert "layers.py has changed" in machine(*run, "train.py").finish(2)
     assert before == {each: each.read_bytes() for each in (tmp_path / "moved").glob("[!.]*")}

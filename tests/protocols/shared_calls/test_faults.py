@@ -61,7 +61,7 @@ def test_a_pause_costs_the_others_less_than_the_pause(job: Job, kind: str, slot:
 def test_a_late_machine_fast_forwards_and_takes_part(job: Job) -> None:
     simulation = simulate(Schedule(job, (1.0,), (Fault(3.0, "join", 1),)))
     assert outcomes(simulation) == ["right"] * 2
-    assert any("has fast-forwarded" in line for line in simulation.notices)
+    assert any("this peer fast-forwarded" in line for line in simulation.notices)
     assert simulation.processes[1].script.shared_at[0] < 30
     assert simulation.processes[1].script.shared_at[-1] == job.steps - 1
 
@@ -101,7 +101,7 @@ def test_a_full_log_does_not_slow_the_cluster() -> None:
 def test_a_machine_that_comes_too_late_for_the_log_trains_alone() -> None:
     simulation = simulate(Schedule(JOB, (1.0,), (Fault(6.0, "join", 1),), log_bytes=20_000))
     assert outcomes(simulation) == ["right"] * 2
-    assert any("machine 1 has come too late" in line for line in simulation.notices)
+    assert any("peer 1 joined too late" in line for line in simulation.notices)
 
 
 def test_further_processes_rest_if_no_call_is_worth_sharing() -> None:
@@ -116,7 +116,7 @@ def test_a_machine_with_damaged_weights_is_named_and_copies_the_state(job: Job, 
     simulation.at(1.5, lambda: simulation.running[slot].script.optimizer.weights[:USED].add_(1))
     simulation.run(20)
     assert outcomes(simulation) == ["right"] * 3
-    assert sum(f"machine {slot} has different weights" in line for line in simulation.notices) == 3
+    assert sum(f"peer {slot} has different weights" in line for line in simulation.notices) == 3
     for process in simulation.processes:
         assert process.script.optimizer.weights.equal(alone(job).script.optimizer.weights)
         assert process.script.shared_at[-1] == job.steps - 1
@@ -127,7 +127,7 @@ def test_a_machine_with_other_data_is_named_and_contributes_nothing(slot: int) -
     simulation = prepare(Schedule(JOB, THREE))
     simulation.at(0.01, lambda: setattr(simulation.running[slot].script, "data_offset", 5))
     simulation.run(20)
-    assert sum(f"machine {slot} has different data" in line for line in simulation.notices) == 3
+    assert sum(f"peer {slot} has different data" in line for line in simulation.notices) == 3
     for process in simulation.processes:
         if process.slot != slot:
             assert process.outcome == "right"
@@ -139,7 +139,7 @@ def test_the_rows_of_a_machine_that_computes_nan_are_computed_again(slot: int) -
     simulation = prepare(Schedule(JOB, THREE))
     simulation.at(1.5, lambda: setattr(simulation.running[slot].script, "computes_nan", True))
     simulation.run(20)
-    assert sum(f"machine {slot} computes NaN" in line for line in simulation.notices) == 3
+    assert sum(f"peer {slot} computed NaN" in line for line in simulation.notices) == 3
     assert outcomes(simulation) == ["right"] * 3
     for process in simulation.processes:
         check(simulation, process)

@@ -82,7 +82,7 @@ def assert_as_python(machine: Start, outputs: Sequence[str], *arguments: str) ->
 
 def own_share(output: str) -> int:
     """Return the percentage of the samples that the summary names."""
-    return int(re.findall(r"this one computed (\d+)%", output)[0])
+    return int(re.findall(r"this peer computed (\d+)%", output)[0])
 
 
 def test_a_kill_and_a_pause_leave_the_result(machine: Start, open_end: OpenEnd) -> None:
@@ -113,7 +113,7 @@ def test_late_machines_get_the_optimizer_the_average_and_the_best_model(
     first = machine(*words)
     first.wait_until_ahead("^step ")
     late, stalled = machine(*words), machine(*words, STALL="ended")
-    late.wait_for("has fast-forwarded")
+    late.wait_for("this peer fast-forwarded")
     late.wait_for_more("shard$", 15)
     stalled.wait_for("^step 11 ")
     open_end.end()
@@ -123,7 +123,7 @@ def test_late_machines_get_the_optimizer_the_average_and_the_best_model(
     outputs = [each.finish() for each in (first, late, stalled)]
     assert_as_python(machine, outputs)
     num_steps = len(re.findall("^step ", outputs[0], re.MULTILINE))
-    assert f"has fast-forwarded to step {num_steps}," in outputs[2], outputs[2]
+    assert f"this peer fast-forwarded to step {num_steps} and" in outputs[2], outputs[2]
 
 
 def test_the_processes_of_one_machine_add_up_large_gradients(machine: Start) -> None:

@@ -99,7 +99,7 @@ def test_other_data_are_named_although_the_machine_has_drifted_before() -> None:
     simulation.at(0.01, lambda: drift(simulation.running[0].script, [8], 1))
     simulation.at(2.0, lambda: setattr(simulation.running[0].script, "data_offset", 5))
     simulation.run(200)
-    line = next(line for line in simulation.notices if "machine 0 has different data" in line)
+    line = next(line for line in simulation.notices if "peer 0 has different data" in line)
     assert ["grapevine.clock()" in line, "GPU" in line, "seed" in line] == [True, False, False]
     for process in simulation.processes[1:]:
         check(simulation, process)
@@ -112,5 +112,5 @@ def test_machines_that_share_nothing_are_named_for_their_data_and_not_for_drift(
         drift(script, [30], 100)
 
     simulation = run(Schedule(replace(JOB, steps=100, forward=0.0005, loading=0.04), (1.0, 1.0)), 1, change, at=0.5)
-    assert any("machines 0 and 1 have different inputs" in line for line in simulation.notices) == has_other_data
+    assert any("peers 0 and 1 have different model inputs" in line for line in simulation.notices) == has_other_data
     check(simulation, simulation.processes[0])

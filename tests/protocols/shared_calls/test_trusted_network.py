@@ -46,7 +46,7 @@ def observed_confirm(group):
 network_group.make_backend, Group.all_reduce, Group.confirm = observed_backend, faulty_all_reduce, observed_confirm
 """
 TRUSTED: Final = ("--trusted-network", "train.py")
-FAILED: Final = "torch.distributed has failed"
+FAILED: Final = "torch.distributed failed"
 
 
 @pytest.fixture

@@ -91,7 +91,7 @@ def test_the_others_continue_while_a_machine_is_paused(options: str, machine: St
 def test_a_site_that_has_ended_waits_for_the_restart_of_another_one(machine: Start, tmp_path: Path) -> None:
     words = ["--join", free_address(), "--peers", "2", "--partition", "own", "--keep-training", "--site-steps", "9"]
     small, large = start_site(machine, tmp_path, 0, words, "epochs=1"), start_site(machine, tmp_path, 1, words)
-    small.wait_for("waiting for the other machines")
+    small.wait_for("waiting for the other peers")
     large.kill()
     large = start_site(machine, tmp_path, 1, words)
     large.wait_for(STEP, count=50)
@@ -183,5 +183,5 @@ def test_a_script_that_ends_before_the_step_of_its_checkpoint_fails(machine: Sta
     options = "--algorithm dpsgd --checkpoint saved"
     run_local(machine, tmp_path, 2, options)
     output = machine("run", *QUIET, "--local", "2", *options.split(), TRAIN, "epochs=1").finish(ExitCode.CONFIG)
-    assert output.count("has ended after 10 steps, but the run is at step 30") == 1
+    assert output.count("ended after 10 steps, but the run is at step 30") == 1
     check_same_model(run_local(machine, tmp_path, 2, options))

@@ -81,7 +81,7 @@ train(torch.optim.SGD(model.parameters(), 0.03))
 """
     (tmp_path / "habit.py").write_text(BEGIN + lines + END)
     for output in run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py"):
-        assert "that are no nn.Parameter" in output
+        assert "that are not an nn.Parameter" in output
         assert printed("error", output) < 0.01
 
 
@@ -127,7 +127,7 @@ while (model(x) - x.sum(1, keepdim=True)).square().mean() > 0.1 and not (epoch a
 """
     (tmp_path / "habit.py").write_text(BEGIN + lines + END)
     output, _ = run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py")
-    assert "does not end with their mean model" in output
+    assert "keeps running even with their averaged model" in output
     assert printed("error", output) < 0.02
 
 
@@ -148,8 +148,8 @@ model.load_state_dict(torch.load("best.pt"))
     output = machine("run", *QUIET, "--local", "2", "--partition", "own", "--algorithm", algorithm, "habit.py").finish(
         code
     )
-    assert "in place of the mean" in output
-    assert "the script got the mean" not in output
+    assert "replaced the averaged model" in output
+    assert "its loop, the script received the averaged" not in output
 
 
 def test_a_resumed_loop_repeats_no_part_of_a_step_and_must_reach_its_checkpoint(machine: Start, tmp_path: Path) -> None:
@@ -173,6 +173,6 @@ print("weights", *(each.item() for each in model))
     torch.save(-1.0, tmp_path / "unrelated.pt")
     os.utime(tmp_path / "unrelated.pt", (1e9, 1e9))
     assert "weights 6.0 6.0" in machine("habit.py", free_address(), "6", "own.pt").finish()
-    assert "ClusterError: the training has not continued" in machine("habit.py", free_address(), "3").finish(1)
+    assert "ClusterError: training did not resume" in machine("habit.py", free_address(), "3").finish(1)
     assert "weights 9.0 9.0" in machine("habit.py", free_address(), "9", "own.pt", "unrelated.pt").finish()
     assert [torch.load(tmp_path / name) for name in ("own.pt", "unrelated.pt")] == [2.0, 6.0]

@@ -69,7 +69,7 @@ def test_invalid_moments_are_not_used(moments: Any, tmp_path: Path, capfd: pytes
     (gradients := Gradients(Mock(), lambda: 1.0)).register(optimizer := adam())
     Received(Mixed(moments=as_file(tmp_path, moments))).restore(gradients, is_in_step=True)
     check_first_step(optimizer)
-    assert "without a part of their saved state" in capfd.readouterr().err
+    assert "optimizer state could not be restored" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("values", [3, [], [torch.ones(2)] * 2, [NAN], [torch.ones(2).long()]])

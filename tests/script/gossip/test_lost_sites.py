@@ -123,6 +123,6 @@ def test_the_code_after_a_join_block_saves_the_model(machine: Start, tmp_path: P
     address = free_address()
     for site in [machine(sys.executable, "-c", JOIN, address, name) for name in "ab"]:
         output = site.finish(ExitCode.INCOMPLETE)
-        assert "the run ended without peer 2 (it has never joined)" in output
+        assert "the run ended without peer 2 (it never joined)" in output
         assert "exit handler" in output
     assert (tmp_path / "a").read_text() == (tmp_path / "b").read_text() != ""

@@ -19,7 +19,11 @@ from tests.script.machines import Machine, Start
 pytestmark = pytest.mark.processes
 RARE = pytest.mark.scripts
 OWN, DPSGD = "--partition own", "--partition own --algorithm dpsgd"
-MEAN, DIFFERENT, COPIED = "the script got the mean", "ended with different models", "has copied them"
+MEAN, DIFFERENT, COPIED = (
+    "its loop, the script received the averaged",
+    "ended with different models",
+    "this peer copied them",
+)
 
 #: Each site has its own seed.
 BEGIN = """
@@ -224,7 +228,7 @@ model.load_state_dict(saved[site])
         (OWN, "model.register_buffer('mean', x.mean(0))\ntrain(sgd(model))", "buffers of the model differ"),
         (DPSGD, AVERAGE, "moving average"),
         (OWN, BEST, "its own best checkpoint"),
-        (OWN, "train(sgd(model[2]))\nif site:\n    train(sgd(model))", "a further phase"),
+        (OWN, "train(sgd(model[2]))\nif site:\n    train(sgd(model))", "an additional phase"),
     ],
     ids=["buffer", "average", "best", "phase"],
 )
@@ -255,7 +259,7 @@ def test_batch_norm_with_own_data_gets_one_warning(
 def test_nobody_waits_for_a_site_without_a_step(site: int, line: str, machine: Start, tmp_path: Path) -> None:
     script = write(tmp_path, f"if site == {site}:\n    {line}\ntrain(sgd(model))")
     output = machine("run", *QUIET, "--local", "3", *OWN.split(), script, "site={peer}").finish(ExitCode.ABSENT)
-    assert f"process {site} has ended before its first step" in output
+    assert f"process {site} ended before its first step" in output
 
 
 @RARE
@@ -271,6 +275,6 @@ def test_a_site_without_a_step_informs_the_machine_that_it_joins(machine: Start,
     first = start(machine, tmp_path, 0, options)
     first.wait_for("waiting until 2")
     start(machine, tmp_path, 1, options).finish(1)
-    first.wait_for("has failed before its first step; start it again")
+    first.wait_for("failed before its first step; start it again")
     start(machine, tmp_path, 2, options).finish()
-    assert "has ended before its first step" in first.finish(ExitCode.ABSENT)
+    assert "ended before its first step" in first.finish(ExitCode.ABSENT)

@@ -30,7 +30,9 @@ def run_with_pause(machine: Start, folder: Path, options: str, arguments: str = 
     """Site 1 pauses after this step, until the daemon of site 0 holds its script because of that."""
 
     def start(*words: str, **variables: str) -> Machine:
-        (command := machine(*words, **variables)).wait_for(f"peer 0 waits; the slowest site has made {step} steps")
+        (command := machine(*words, **variables)).wait_for(
+            f"peer 0 is waiting for the slowest site, which has completed {step} steps"
+        )
         (folder / "logs" / "go").touch()
         return command
 
@@ -59,7 +61,7 @@ def test_sites_get_the_weights_that_one_process_calculates(
     first, expected = torch.load(tmp_path / "weights.pt")
     outputs = run(machine, tmp_path, options, arguments, 3)
     assert (torch.load(tmp_path / "weights.pt")[1] - expected).norm() < 1e-3 * (expected - first).norm()
-    assert not any("left out" in each or "disagree" in each or "other weights" in each for each in outputs), outputs
+    assert not any("left out" in each or "disagree" in each or "weights differed" in each for each in outputs), outputs
 
 
 @pytest.mark.parametrize(
@@ -95,14 +97,14 @@ def test_the_others_do_not_train_on_after_a_site_has_ended(
     options: str, arguments: str, machine: Start, tmp_path: Path
 ) -> None:
     one, other = run_with_pause(machine, tmp_path, options, arguments, 9)
-    left_out = re.search(r"has left out its last (\d+) steps", one)
+    left_out = re.search(r"left out its last (\d+) steps", one)
     assert left_out, one
     assert 24 - 9 - 3 <= int(left_out[1]) <= 24 - 9
     assert len({*lines("step", one)[12:24]}) == 1
     if not options:
         assert lines("step", one)[23] == lines("step", other)[8]
         assert lines("step", one)[25:] == lines("step", other)[10:]  # it copies the moments, perhaps two steps later
-        assert "other weights" not in one + other
+        assert "weights differed" not in one + other
 
 
 def test_a_round_of_local_steps_after_the_end_of_a_site_does_not_count(machine: Start, tmp_path: Path) -> None:
@@ -127,7 +129,7 @@ def test_losing_most_steps_to_an_unknown_length_is_an_error(machine: Start) -> N
 def test_a_small_site_gets_the_changes_that_the_script_makes_to_its_weights(machine: Start, tmp_path: Path) -> None:
     small, large = run(machine, tmp_path, "", "larger=1 clamp=1")
     assert lines("step", large)[-1] == lines("final", small)[0]
-    assert "other weights" not in large
+    assert "weights differed" not in large
 
 
 @RARE
@@ -142,7 +144,7 @@ def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: 
 @RARE
 def test_an_early_stop_after_as_many_steps_as_a_small_site_plans_is_no_error(machine: Start, tmp_path: Path) -> None:
     small, _ = run(machine, tmp_path, "", "larger=2 stop=24")
-    assert "has left out its last" in small
+    assert "left out its last" in small
 
 
 @RARE
@@ -157,7 +159,7 @@ def test_an_option_allows_the_steps_after_the_end_of_a_site(machine: Start, tmp_
     one, _ = run(machine, tmp_path, "--keep-training", "stop=9")
     assert len({*lines("step", one)}) == 24
     assert lines("step", one)[-1] == lines("final", one)[0]
-    assert "because its training has ended early" in one
+    assert "because its training ended early" in one
 
 
 @RARE
@@ -176,7 +178,7 @@ def test_all_sites_use_the_highest_learning_rate(options: str, machine: Start, t
 
 def test_a_site_that_changes_its_weights_gets_the_common_ones(machine: Start, tmp_path: Path) -> None:
     one, other = run(machine, tmp_path, "--closing barrier", "change=5")
-    assert "had other weights" in other
+    assert "weights differed" in other
     assert lines("step", one) == lines("step", other)
 
 
@@ -190,4 +192,4 @@ def test_an_optimizer_that_makes_only_some_steps_needs_equal_sites(machine: Star
 
 @RARE
 def test_lbfgs_after_adamw_makes_its_own_steps(machine: Start, tmp_path: Path) -> None:
-    assert all("phase 2" in each and "other weights" not in each for each in run(machine, tmp_path, "", "lbfgs=3"))
+    assert all("phase 2" in each and "weights differed" not in each for each in run(machine, tmp_path, "", "lbfgs=3"))

@@ -42,7 +42,7 @@ def test_a_resumed_run_decides_as_before(score: str, machine: Start, tmp_path: P
     run.kill()
     output = machine(*SAVING, SCRIPT, SCORE=score).finish()
     assert "skips the steps before it" in output
-    assert output.count("another number of values") == (score == "boxes")
+    assert output.count("different number of values") == (score == "boxes")
     first = -2 if score == "boxes" else 0  # the last epoch is never skipped
     assert results(output)[first:] == plain[first:], output
 
@@ -87,7 +87,7 @@ def test_a_late_peer_that_stops_in_skipped_steps_starts_again_and_trains(machine
     first = machine(*words, GO=str(go), SLOW="20", TARGET="0")
     first.wait_for("^step 20 ")
     late = machine(*words, WINDOW="1", TARGET="0")
-    late.wait_for("keeps its own count of epochs")
+    late.wait_for("keeps its own epoch count")
     first.wait_for("has [1-7] samples")
     go.touch()
     assert "starting the script again, without skipping steps" in late.finish()

@@ -72,7 +72,7 @@ def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -
     port = free_address().rpartition(":")[2]
     addresses = f"127.0.0.2:{port},127.0.0.1:{port}"
     first = start(addresses, 0, 100_000)
-    first.wait_for(f"other processes of this machine can join at 127.0.0.2:{port}")
+    first.wait_for(f"other processes on this host can join at 127.0.0.2:{port}")
     second = start(addresses, 1, 100_000)
     second.wait_for("step 60")
     first.kill()
@@ -92,7 +92,7 @@ def test_a_machine_with_another_model_is_refused(start: Start) -> None:
     first.wait_for("can join at")
     second = start(address, 1, 60, width=4)
     errors = second.finish(1)
-    assert "parameter 0 has the shape [1, 4] here, and [1, 3] on the other machine; run the same script" in errors
+    assert "parameter 0 has the shape [1, 4] here, and [1, 3] on the other peer; run the same script" in errors
     assert weights(first)[0] == pytest.approx(2, abs=0.1)
 
 

@@ -198,7 +198,7 @@ def test_a_late_machine_with_two_optimizers_takes_part(machine: Start, tmp_path:
     leader = machine(*words, "0")
     leader.wait_for("started a cluster")
     first, second = (each.finish() for each in (leader, machine(*words, "1")))
-    assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
+    assert re.search(r"this peer computed [5-9]\d% of the samples", first), first + second
     assert "skips the steps before it" in second
     assert "different orders" not in first + second
     assert re.findall("weights .*", first)[-1] in re.findall("weights .*", second)
@@ -257,4 +257,4 @@ def test_a_step_waits_for_a_costly_part(machine: Start, tmp_path: Path) -> None:
     outputs = [each.finish() for each in start_two(machine, tmp_path, "", "costly")]
     first, second = (re.findall("bias .*", output) for output in outputs)
     assert first == second != [], outputs
-    assert "left out" not in "".join(outputs)
+    assert "were dropped" not in "".join(outputs)

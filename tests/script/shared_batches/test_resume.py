@@ -112,7 +112,11 @@ def test_dropout_and_a_cycled_loader_continue_as_in_the_undisturbed_run(machine:
 
 @pytest.mark.parametrize(
     ("name", "value", "error"),
-    [("SEED", "1", "other weights"), ("SAMPLES", "88", "other samples"), ("EPOCHS", "2", "ended after 20 steps")],
+    [
+        ("SEED", "1", "different weights"),
+        ("SAMPLES", "88", "different samples"),
+        ("EPOCHS", "2", "ended after 20 steps"),
+    ],
 )
 def test_another_training_fails_and_keeps_the_checkpoints(
     name: str, value: str, error: str, machine: Start, folder: Path

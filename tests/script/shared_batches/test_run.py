@@ -199,7 +199,7 @@ def test_a_machine_that_waits_for_the_first_one_ends_at_once(machine: Start, tmp
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         waiting = machine("command.py", *RUN, "--join", f"127.0.0.1:{other.getsockname()[1]}", "train.py")
-        waiting.wait_for("Another program of this machine uses port")
+        waiting.wait_for("Another program on this host uses port")
         os.kill(waiting.pid, signal.SIGTERM)
         waiting.finish(128 + signal.SIGTERM)
 

@@ -140,7 +140,7 @@ def test_a_machine_that_has_missed_steps_continues_the_schedule_of_the_others(na
 def test_a_state_that_does_not_fit_changes_nothing() -> None:
     member, joining = Training(SGD), Training(SGD, width=9)
     before = copy.deepcopy(joining.model.state_dict())
-    with pytest.raises(StateError, match=r"parameter 0 has the shape \[9, 4\] here, and \[8, 4\] on the other machine"):
+    with pytest.raises(StateError, match=r"parameter 0 has the shape \[9, 4\] here, and \[8, 4\] on the other peer"):
         joining.gradients.restore(member.gradients.state())
     for name, value in before.items():
         assert torch.equal(joining.model.state_dict()[name], value)

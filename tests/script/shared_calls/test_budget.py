@@ -238,7 +238,7 @@ def test_peers_with_other_budgets_check_in_the_same_step(machine: Start, open_en
     started[0].wait_for(r"^rows \d+ (1?\d|2\d)$", count=3)
     started[0].wait_until_ahead("^step ")
     started.append(machine(*words, "0"))
-    started[2].wait_for("has the weights of the others")
+    started[2].wait_for("loaded the weights from another peer")
     open_end.end()
     outputs = [each.finish() for each in started]
     assert "rows 2 32\n" in outputs[0]

@@ -44,7 +44,7 @@ def gradients(ratio: float = 64, *, num_parts: int = 1, scales: bool = False, lo
         total.fill([*total.rows], vector := torch.empty(total.size))
         return None if next(numbers) == lost else vector, True
 
-    with imagined() as cluster, patch.object(cluster, "try_to_add_up", add_up):
+    with imagined() as cluster, patch.object(cluster, "try_all_reduce", add_up):
         for step, batch in enumerate(torch.randn(8, 32, 200)):
             cluster.ratio = ratio if step >= 5 else 0  # after the trials
             optimizer.zero_grad()

@@ -106,7 +106,7 @@ def test_rows_are_never_computed_with_newer_weights() -> None:
             optimizer.step()
             model(torch.randn(8, 4)).sum().backward()
         nn.init.zeros_(model.weight)
-        with pytest.raises(ClusterError, match="has changed the weights since that call"):
+        with pytest.raises(ClusterError, match="changed the weights after the forward pass"):
             optimizer.step()
 
 

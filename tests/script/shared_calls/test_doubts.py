@@ -91,5 +91,5 @@ def test_a_shard_that_changes_a_weight_ends_the_script() -> None:
     model = habits.Around(forward, center=nn.Parameter(torch.zeros(4)))
     with imagined():
         model(torch.randn(12, 4))
-        with pytest.raises(ClusterError, match="outside the call"):
+        with pytest.raises(ClusterError, match="outside the forward pass"):
             model(torch.randn(12, 4) + 100)

@@ -77,8 +77,8 @@ def test_each_moment_belongs_to_one_part(clock: SimpleNamespace) -> None:
     with sheet.on("shards"):
         clock.now += 0.5
     assert describe(parts_of(sheet.read())) == (
-        "where the 15.5 s went: the start 8.0 s, whole calls 4.0 s, own shards 2.0 s, loading and the rest of the script 1.0 s, "
-        "fast-forwarding 0.5 s"
+        "time breakdown of 15.5 s: startup 8.0 s, replicated passes 4.0 s, sharded passes 2.0 s, "
+        "data loading and other script code 1.0 s, fast-forward 0.5 s"
     )
 
 
@@ -103,11 +103,11 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
 @pytest.mark.parametrize(
     ("seconds", "plan", "compressed", "ending"),
     [
-        ({"shards": 1, "link gradients": 3}, Plan(), 0.1, "expect a gain of up to 3.1"),
-        ({"shards": 1, "link gradients": 3}, Plan(), 1.0, "or accumulation"),
-        ({"whole 1": 4, "script": 1}, Plan({}, {1: "gradients"}), 0.1, "expect a gain of up to 2.5"),
+        ({"shards": 1, "link gradients": 3}, Plan(), 0.1, "expect a speedup of up to 3.1"),
+        ({"shards": 1, "link gradients": 3}, Plan(), 1.0, "or gradient accumulation"),
+        ({"whole 1": 4, "script": 1}, Plan({}, {1: "gradients"}), 0.1, "expect a speedup of up to 2.5"),
         ({"whole 1": 1, "script": 5}, Plan({}, {1: "rows"}), 0.1, "--min-batch-norm"),
-        ({"shards": 3, "script": 2, "waiting": 1}, Plan(), 0.1, "every machine repeats that"),
+        ({"shards": 3, "script": 2, "waiting": 1}, Plan(), 0.1, "every peer repeats this work"),
         ({"shards": 1, "optimizer": 2, "script": 1}, Plan(), 0.1, "a fused optimizer"),
         ({"shards": 1, "codec": 2, "link gradients": 1}, Plan(), 1.0, "on a fast link"),
     ],
@@ -149,7 +149,7 @@ def test_latency_is_named_if_it_explains_the_time_on_the_link(
     gain.see(View())  # the other machine has ended
     gain.report_at_once()
     assert gain.report()[1].limit == limit
-    assert ("40 ms for each round trip" in gain.reason()) == (limit == "latency")
+    assert ("40 ms per round trip" in gain.reason()) == (limit == "latency")
 
 
 def started(*kinds: Kind, plan: Plan | None = None) -> Gain:
@@ -185,7 +185,7 @@ def test_the_advice_names_the_outer_module_that_cannot_be_sharded(
     with gain.calling(outer, 1), gain.calling(inner, 1):
         gain.add("loader", loader)
     make_step(gain, clock, {"whole 1": 1, "whole 2": 1, largest: 3})
-    assert f"Detector can't be divided: {ARGUMENTS}; " in gain.reason()
+    assert f"Detector can't be sharded: {ARGUMENTS}; " in gain.reason()
     assert option in gain.reason()
     assert ("--split loader" in gain.reason()) == bool(loader)
 
@@ -198,7 +198,7 @@ def test_splitting_the_loader_is_advised_only_if_loading_is_slow(
     gain.add("loader", loader)
     gain.add("alone", 4)
     make_step(gain, clock, {"shards": 2, "script": 4})
-    assert gain.reason().startswith("67% of the steps' time goes to loading")
+    assert gain.reason().startswith("67% of the step time goes to data loading")
     assert ("--split loader" in gain.reason()) == is_advised
 
 
@@ -216,10 +216,10 @@ def test_the_time_in_a_loader_is_measured(clock: SimpleNamespace, monkeypatch: p
 def test_a_negligible_part_is_not_named_as_the_cause(clock: SimpleNamespace) -> None:
     gain = started(kind_of(1, "Net"), plan=Plan({}, {1: "rows"}))
     make_step(gain, clock, {"whole 1": 0.001, "script": 1})
-    assert gain.reason().startswith("100% of the steps' time goes to loading and the rest")
+    assert gain.reason().startswith("100% of the step time goes to data loading and other")
 
 
-@pytest.mark.parametrize(("link", "cause"), [(3.0, "the exchanges cost too much"), (0.1, "takes 2.0 times as long")])
+@pytest.mark.parametrize(("link", "cause"), [(3.0, "too short to outweigh"), (0.1, "takes 2.0 times as long")])
 def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
     clock: SimpleNamespace, link: float, cause: str
 ) -> None:
@@ -243,8 +243,8 @@ def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
         make_step(gain, clock, {"whole 1": step_seconds})
         gain.see(view)
     (line,) = capsys.readouterr().err.splitlines()
-    assert "2 machines: 1.0 times as fast" in line
-    assert "Net can't be divided" in line
+    assert "2 peers: speedup 1.0" in line
+    assert "Net can't be sharded" in line
 
 
 def test_the_share_counts_time_if_only_a_small_module_is_sharded(clock: SimpleNamespace) -> None:
@@ -253,7 +253,7 @@ def test_the_share_counts_time_if_only_a_small_module_is_sharded(clock: SimpleNa
     gain.add_rows(500, 1000, is_training=True)
     gain.add_shard(inner, 0.5, 1.0)
     make_step(gain, clock, {"whole 1": 8, "shards": 1})
-    assert "this one computed 90% of the model's work" in next(gain.summary())
+    assert "this peer computed 90% of the model's work" in next(gain.summary())
 
 
 def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(clock: SimpleNamespace) -> None:
@@ -283,4 +283,4 @@ def test_a_detector_with_unchecked_batches_gets_the_advice_of_its_failed_check(
     gain = started(first, later)
     first.last_step, gain.steps = 0, 99
     make_step(gain, clock, {"whole 1": 1, "whole 2": 1, largest: 3})
-    assert f"Detector can't be divided: {ARGUMENTS}; " in gain.reason()
+    assert f"Detector can't be sharded: {ARGUMENTS}; " in gain.reason()

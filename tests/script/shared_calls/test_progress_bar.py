@@ -19,7 +19,7 @@ def test_a_log_gets_an_occasional_line(growth: int, end: str, capfd: pytest.Capt
     bar = ProgressBar()
     for second in range(40):
         bar.update(10 * second, 1000 + growth * second, second)
-    assert capfd.readouterr().err.splitlines()[1:] == [f"grapevine: this machine is fast-forwarding: step 310 of {end}"]
+    assert capfd.readouterr().err.splitlines()[1:] == [f"grapevine: this peer is fast-forwarding: step 310 of {end}"]
 
 
 def test_the_bar_gives_way_to_the_script(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,6 +60,7 @@ async def main() -> None:
         return
     listener = ScriptListener()
     print(json.dumps({"listener": listener.variable, "request": request._asdict()}), flush=True)  # noqa: T201
+    sys.stdout = sys.stderr  # the script closes the pipe after that line, but a plug-in may print
     await make_session(request).connect(0, listener)
     listener.close()
 

@@ -30,6 +30,7 @@ from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import recall
 from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
+from grapevine.options.plug_ins import check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_for, keyrings_for
@@ -502,6 +503,7 @@ def take_slot(
         listen = addresses[number] = f"{host}:{port}"
     # Take only the options of the run from the other peer, and not those of its host. It must not decide which files this process writes.
     of_run = options_of_run(json.loads(answer.invitation.options))
+    check_named_locally(of_run, own)
     if is_script:
         _check_alike(address, validated(of_run), own)
     config = validated({"listen": listen, **of_run, **own, "addresses": addresses})

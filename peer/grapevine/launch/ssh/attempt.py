@@ -15,8 +15,8 @@ from grapevine.launch.ssh.results import Seen
 
 #: Notices of a script's process.
 JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
-BEHIND: Final = re.compile(r"this machine .*fast-forward")
-UNSAVED: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
+BEHIND: Final = re.compile(r"this peer .*fast-forward")
+UNSAVED: Final = re.compile(r"not written, because|this peer ended before it received the current weights")
 IDLE, LEFT, INSIDE = "ended without a step", "has left the cluster", "ended inside its training loop"
 STOPPED: Final = "the script was stopped by"
 PAGE: Final = "web page of this peer"
@@ -93,7 +93,7 @@ class Attempt:
         if sentence.startswith(PAGE):
             self.page = sentence
         self.was_behind |= bool(BEHIND.match(sentence))
-        self.differs |= sentence.startswith(f"machine {self.peer} ") and LEFT in sentence
+        self.differs |= sentence.startswith(f"peer {self.peer} ") and LEFT in sentence
         self.is_stopped |= sentence.startswith(STOPPED)
         self.lacks_site |= sentence.startswith(ENDED_WITHOUT)
         self.is_idle |= IDLE in sentence

@@ -41,7 +41,7 @@ LOST_SECONDS: Final = 600.0
 #: Another start would fail too, or would undo a signal of the user.
 FINAL_CODES: Final = (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE, *(128 + sign for sign in FOR_SCRIPT))
 MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
-OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkpoint belongs to another training")
+OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkpoint belongs to a different run")
 
 
 class Supervisor:

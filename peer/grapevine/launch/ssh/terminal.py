@@ -113,7 +113,7 @@ def for_launcher(notice: str, hosts: Mapping[str, str]) -> str:
     Args:
         hosts: Their names, by the ids of their peers.
     """
-    notice = re.sub(r"; other machines can join at \S+$", "", notice)  # the launcher chooses these addresses
+    notice = re.sub(r"; other hosts can join at \S+$", "", notice)  # the launcher chooses these addresses
     if " between peers " not in notice:
         return notice
     notice = re.sub(r"through 127\.0\.0\.1:\d+", "through ssh", notice)

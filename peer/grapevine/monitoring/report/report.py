@@ -16,7 +16,7 @@ from torch import Tensor
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.monitoring.report.observation import Observation, compare, consensus_distance, model_of
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.system.logs import plain
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
@@ -167,7 +167,7 @@ def totals(peers: Sequence[Mapping[str, Any]], config: Config) -> dict[str, Any]
     Args:
         peers: The result of `with_data_shares`, or the peer entries of a report.
     """
-    chunks, kind = config.round_chunks, ALGORITHMS[config.algorithm]
+    chunks, kind = config.round_chunks, traits_of(config.algorithm)
     # If the peers have no common rounds, but a parameter server, only the rounds of the parameter server are steps of the model.
     server = None if kind.has_rounds else parameter_server_of(config)
     computing, idle = (sum(row[name] for row in peers) for name in ("seconds_computing", "seconds_idle"))

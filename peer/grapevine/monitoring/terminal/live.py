@@ -20,7 +20,7 @@ from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.table import Row, Screen, by_reason, format_bytes, on_topology, update_rows
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.wire.gossip_pb2 import StatusReply
 
 #: The loss of a model over time.
@@ -205,7 +205,7 @@ def _progress_line(name: str, curve: Curve, points: Curve) -> Text:
 
 def model_name(algorithm: str) -> str:
     """Return the name of the model that is the result of a run, as in "the mean model"."""
-    kind = ALGORITHMS[algorithm]
+    kind = traits_of(algorithm)
     return "the model" if kind.shares_batches else SERVER_MODEL if kind.has_parameter_server else "the mean model"
 
 
@@ -263,7 +263,7 @@ def _lost(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
 def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if not report["peers"]:
         return
-    kind, full = ALGORITHMS[report["config"]["algorithm"]], "of all peers"
+    kind, full = traits_of(report["config"]["algorithm"]), "of all peers"
     if kind.has_rounds:
         how = f"closed {by_reason(report['rounds_by_reason'])}"
         full = f"{report['finished_fraction']:.0%} of the samples in full rounds"
@@ -297,7 +297,7 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
     if report["test_accuracy"] is not None:
         yield "test accuracy", f"{report['test_accuracy']:.1%}", f"{name}, {_share_of(report, 'test', 'test')}"
-    has_one_model = ALGORITHMS[config["algorithm"]].shares_batches
+    has_one_model = traits_of(config["algorithm"]).shares_batches
     if report["worst_peer_test_accuracy"] is not None and not has_one_model:
         yield "", f"{report['worst_peer_test_accuracy']:.1%}", "worst peer"
     for metric, value in report["metrics"].items():
@@ -315,7 +315,7 @@ def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
 def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["peers"]:
         yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
-        if ALGORITHMS[report["config"]["algorithm"]].has_rounds or report["max_staleness"]:
+        if traits_of(report["config"]["algorithm"]).has_rounds or report["max_staleness"]:
             yield "staleness", known(report["max_staleness"]), "updates at most"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
 
@@ -331,7 +331,7 @@ def gain_text(report: Mapping[str, Any]) -> str:
     loss, seconds, alone = (report[f"compared_{name}"] for name in ("loss", "seconds", "seconds_alone"))
     if (
         loss is None
-        and ALGORITHMS[report["config"]["algorithm"]].shares_batches
+        and traits_of(report["config"]["algorithm"]).shares_batches
         and (gain := speed_up(report)) is not None
     ):
         return f"{len(samples)} peers: speedup {gain:.1f} over the fastest single machine; {contributed}"

@@ -153,7 +153,9 @@ def _find_candidates(
             0.0 if statuses[slot].is_secondary else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
             for slot, each in costs.items()
         )
-        is_sharded = retries.shares(cost.num_laps, cost.num_shared, sharded_seconds, cost.whole_seconds, slowest, lag)
+        is_sharded = retries.should_shard(
+            cost.num_laps, cost.num_shared, sharded_seconds, cost.whole_seconds, slowest, lag
+        )
         verdict = Verdict(is_sharded, retries.pays, is_speculative, slowest / (cost.whole_seconds or 1.0))
         candidates[kind] = _Candidate(call, best, limit, obstacle, verdict)
     return candidates, obstacles

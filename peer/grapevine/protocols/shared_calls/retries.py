@@ -50,7 +50,7 @@ class Retries:
         """Whether no retry was completed since sharding became the slower mode."""
         return self._backoff == (1 if self._retry is None else BACKOFF)
 
-    def shares(
+    def should_shard(
         self,
         num_laps: int,
         num_shared: int,

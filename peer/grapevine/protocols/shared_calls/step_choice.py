@@ -54,7 +54,7 @@ class StepChoice:
         slowest = replicated * max(each.slowdown for each in kinds.values())
         # If one pass covers the entire model, a first slowdown is often noise, and the potential speedup is large.
         credit = math.inf if len(kinds) == 1 and not retries.pays and retries.is_first_retry else step.credit
-        is_sharded = retries.shares(step.num_steps, step.num_sharded, sharded, replicated, slowest, 0.0, credit)
+        is_sharded = retries.should_shard(step.num_steps, step.num_sharded, sharded, replicated, slowest, 0.0, credit)
         chosen = {kind for kind, each in kinds.items() if each.pays}
         if is_sharded and retries.pays and chosen and len(kinds) > 1:
             return kinds

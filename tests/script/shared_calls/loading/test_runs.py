@@ -93,7 +93,7 @@ def test_a_script_that_needs_its_batches_starts_again(
 def test_reload_data_skips_nothing(machine: Start, open_end: OpenEnd, loads: Path) -> None:
     train_until_checkpoint(machine, loads.parent, 40, "Augmented")
     output = resume(machine, open_end, *CHECKPOINTS, "--reload-data", SCRIPT, "Augmented", LOADS=str(loads))
-    assert "weights of its checkpoint" in output
+    assert "weights from its checkpoint" in output
     assert num_skipped(output, loads) == {"Augmented": 0}
 
 
@@ -101,7 +101,7 @@ def test_a_late_peer_skips_batches(machine: Start, open_end: OpenEnd, loads: Pat
     sources = "Augmented", "WithWorkers"
     words = "run", "--join", free_address(), SCRIPT, *sources
     (first := machine(*words, SLOW_FROM="100")).wait_for("^step 100$")
-    (late := machine(*words, LOADS=str(loads))).wait_for("has the weights of the others")
+    (late := machine(*words, LOADS=str(loads))).wait_for("loaded the weights from another peer")
     late.wait_for_more("^step", 10)
     open_end.end()
     first.finish()
