@@ -17,13 +17,13 @@ from typing import Any
 
 import torch
 
-from grapevine.allreduce.contribution import Contribution, Sum
-from grapevine.allreduce.decision import Close
-from grapevine.balancing.shards import Part
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.balancing.shards import ShardRange
 from grapevine.protocols.shared_batches import messages as batches
 from grapevine.protocols.shared_calls import messages as calls
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.script.shared_calls.recovery.reads import Reads
+from grapevine.script.shared_calls.recovery.reads import TensorReadLog
 from grapevine.script.state.read_hooks import seen_reads
 
 
@@ -35,14 +35,14 @@ def floats(count: int) -> tuple[float, ...]:
     return tuple(random.random() for _ in range(count))
 
 
-def close_of(peers: range) -> Close:
-    return Close(20_000, 0, dict.fromkeys(peers, 32.0), (), (25_000_000, 0), "fp32", grace=random.random())
+def close_of(peers: range) -> AllReducePlan:
+    return AllReducePlan(20_000, 0, dict.fromkeys(peers, 32.0), (), (25_000_000, 0), "fp32", grace=random.random())
 
 
-def entry_of(peers: range) -> calls.Entry:
+def entry_of(peers: range) -> calls.LogEntry:
     fingerprint = Fingerprint((0.001, 0.9, 0.999), floats(36), (floats(14),))
     sources = {peer: peer for peer in peers}
-    entry = calls.Entry((20_000, 0), "2260940358 [(128, 784)]", fingerprint, dict.fromkeys(peers, 32), sources)
+    entry = calls.LogEntry((20_000, 0), "2260940358 [(128, 784)]", fingerprint, dict.fromkeys(peers, 32), sources)
     return entry._replace(gap=random.random(), data=bytes(5120))
 
 
@@ -51,15 +51,21 @@ def step_of_calls(peers: range) -> list[calls.Message]:
     entry = entry_of(peers)
     position = entry.position
     assert entry.fingerprint is not None
-    shards = calls.Shards(position, entry.name, entry.fingerprint, 5, entry.division, (1,), seconds=random.random())
-    view = calls.View(calls.Plan({5: {peer: random.random() for peer in peers}}), position, position, position)
-    exchange: list[calls.Message] = [calls.Ask(position), shards, shards, entry, entry, view]
+    shards = calls.ShardReport(
+        position, entry.name, entry.fingerprint, 5, entry.division, (1,), seconds=random.random()
+    )
+    view = calls.DaemonReply(
+        calls.ShardingPlan({5: {peer: random.random() for peer in peers}}), position, position, position
+    )
+    exchange: list[calls.Message] = [calls.ScriptRequest(position), shards, shards, entry, entry, view]
     return [
         *exchange,
-        calls.Result(None, None, b"", random.random()),
+        calls.NewEntry(None, None, b"", random.random()),
         *exchange,
-        calls.Result(close_of(peers), calls.Route(entry.sources), b"", random.random()),
-        calls.Status(position, position, position, costs={5: calls.Cost(128, 1, random.random(), random.random())}),
+        calls.NewEntry(close_of(peers), calls.Route(entry.sources), b"", random.random()),
+        calls.PeerStatus(
+            position, position, position, costs={5: calls.CallCost(128, 1, random.random(), random.random())}
+        ),
     ]
 
 
@@ -68,12 +74,12 @@ def step_of_batches(peers: range) -> list[batches.Message]:
     present, settings = (1 << 160) - 1, '[{"lr": 0.001}]'
     about = Contribution("0-0123456789abcdef", 32.0, present, True, settings, num_made=20_000, batch_size=128)
     origin = batches.Origin(20_000, 1, 1 << 40)
-    plan = batches.Plan({peer: Part(*sorted(floats(2))) for peer in peers}, 2)
+    plan = batches.Plan({peer: ShardRange(*sorted(floats(2))) for peer in peers}, 2)
     return [
         batches.Gradient(20_000, about, random.random(), 32.0, 2, 25_000_000, None),
         close_of(peers),
         batches.Have(20_000, 0, None),
-        batches.Done(origin, origin, Sum(128.0, present, True, settings), plan, (), None),
+        batches.Done(origin, origin, AllReduceResult(128.0, present, True, settings), plan, (), None),
     ]
 
 
@@ -84,11 +90,11 @@ def round_trip(engine: Any, messages: list[Any]) -> None:
 
 def replayed_reads(count: int) -> float:
     """Return the microseconds for a step that calls `item()` this many times."""
-    log: list[calls.Entry] = []
+    log: list[calls.LogEntry] = []
     exchanges: Any = SimpleNamespace(
         record=log.append, lookup_reads=lambda: log[0], reads_position=(1, 0), has_zeros=True, failure=None
     )
-    reads = Reads(exchanges, lambda: bool(log))
+    reads = TensorReadLog(exchanges, lambda: bool(log))
     loss = torch.rand(())
 
     def step() -> None:
@@ -107,7 +113,10 @@ def main() -> None:
         for name, engine, messages in steps:
             duration = microseconds(partial(round_trip, engine, messages))
             print(f"a step of {name}, {len(peers)} peers: {duration:.0f} µs")
-    for name, entry in ("a sharded call", entry_of(range(4))), ("reads", calls.Entry((20_000, 1, 3), "reads", gap=0.1)):
+    for name, entry in (
+        ("a sharded call", entry_of(range(4))),
+        ("reads", calls.LogEntry((20_000, 1, 3), "reads", gap=0.1)),
+    ):
         data = calls.encode(entry)
         duration = microseconds(partial(calls.decode, data))
         print(f"decoding the entry of {name}: {duration:.1f} µs, header of {len(data) - len(entry.data)} bytes")

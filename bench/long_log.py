@@ -25,11 +25,20 @@ from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.leader import Options
-from grapevine.protocols.shared_calls.log import Log
-from grapevine.protocols.shared_calls.member import Member, Reply, Saved
-from grapevine.protocols.shared_calls.messages import Ask, Entry, Offer, Position, decode, encode, join, split
-from grapevine.protocols.shared_calls.replica import Replica
+from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.log import ReplicatedLog
+from grapevine.protocols.shared_calls.member import Member, ReplyToScript, StateSaved
+from grapevine.protocols.shared_calls.messages import (
+    LogEntry,
+    Position,
+    ScriptRequest,
+    StateOffer,
+    decode,
+    encode,
+    join,
+    split,
+)
+from grapevine.protocols.shared_calls.replica import LogReplica
 
 #: The steps between two checkpoints. Times are the medians of `WINDOW` checkpoints, after which the log's memory is also warm.
 INTERVAL, WINDOW = 1000, 10
@@ -40,11 +49,11 @@ SOURCES: Final = {0: 0, 1: 1}
 DATA: Final = join([join([bytes(50), bytes(50)])])
 #: The kinds of entries, which take turns.
 KINDS: Final = (
-    Entry((), "model", MARK, ROWS, SOURCES, False, 0.02, 0.05, DATA),
-    Entry((), "loss", data=DATA),
-    Entry((), "gradients", MARK, ROWS, SOURCES, True, 0.0, 0.05),
-    Entry((), "reads", data=DATA),
-    Entry((), "batches", data=DATA),
+    LogEntry((), "model", MARK, ROWS, SOURCES, False, 0.02, 0.05, DATA),
+    LogEntry((), "loss", data=DATA),
+    LogEntry((), "gradients", MARK, ROWS, SOURCES, True, 0.0, 0.05),
+    LogEntry((), "reads", data=DATA),
+    LogEntry((), "batches", data=DATA),
 )
 
 
@@ -57,7 +66,7 @@ def written_bytes() -> int:
 
 
 def new_member(slot: int) -> Member:
-    return Member(slot, Options(), host=slot, replica=Replica(Log(LogStore())))
+    return Member(slot, LeaderOptions(), host=slot, replica=LogReplica(ReplicatedLog(LogStore())))
 
 
 async def train(
@@ -69,16 +78,16 @@ async def train(
     print("step       peak memory   checkpoint")
     for step in range(1, num_steps + 1):
         for number in range(num_entries):
-            entry = Entry((step, 0, number), *KINDS[(step + number) % len(KINDS)][1:])
+            entry = LogEntry((step, 0, number), *KINDS[(step + number) % len(KINDS)][1:])
             member.log.add(entry, encoded := encode(entry))
             checksum = zlib.crc32(encoded, checksum)
         member.log.trim(position := (step, 2))
         if step % INTERVAL:
             continue
         member.request_state()
-        member.ask(Ask(position, data=join([encode(Offer(position, len(state), steps=step))])), 0.0)
+        member.ask(ScriptRequest(position, data=join([encode(StateOffer(position, len(state), steps=step))])), 0.0)
         began, before = time.perf_counter(), written_bytes()
-        checkpoints.save(next(each for each in member.actions if isinstance(each, Saved)), state)
+        checkpoints.save(next(each for each in member.actions if isinstance(each, StateSaved)), state)
         await checkpoints.finish()
         member.actions.clear()
         seconds.append(time.perf_counter() - began)
@@ -109,9 +118,9 @@ def join_cluster(source: Member, num_steps: int) -> int:
     checksum, began = 0, time.perf_counter()
     cached: Position = (0,)
     while cached < (num_steps, 1):
-        new.ask(Ask((*cached, 0), "entry", cached, is_exact=False), 0.0)
+        new.ask(ScriptRequest((*cached, 0), "entry", cached, is_exact=False), 0.0)
         reply = new.actions.pop()
-        assert isinstance(reply, Reply)
+        assert isinstance(reply, ReplyToScript)
         checksum, cached = zlib.crc32(b"".join(split(reply.view.data)), checksum), reply.view.frontier
     report("serve the script", began, num_steps)
     return checksum

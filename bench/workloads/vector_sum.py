@@ -20,20 +20,20 @@ import grpc.aio
 import torch
 import torch.distributed as dist
 
-from grapevine.allreduce.decision import Close
-from grapevine.allreduce.vector_sum import VectorSum
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.allreduce.vector_sum import VectorAllReduce
 from grapevine.system.event_loop import run_loop
 from grapevine.transport import grpc_channel
 from grapevine.transport.codec import FRAME_BYTES
 from tests.transport.rig import KEYRING, Rig, identity
 
 
-async def timed(add_up: Callable[[int], Awaitable[object]], steps: int) -> float:
+async def timed(all_reduce: Callable[[int], Awaitable[object]], steps: int) -> float:
     seconds = []
     for step in range(steps):
         await asyncio.to_thread(dist.barrier)
         began = time.monotonic()
-        await add_up(step)
+        await all_reduce(step)
         seconds.append(time.monotonic() - began)
     return statistics.median(seconds)
 
@@ -80,10 +80,12 @@ async def main() -> None:
     dist.all_gather_object(addresses, member.address)
     member.transport.connect({1 - rank: addresses[1 - rank]})
     await member.linked_to(1 - rank)
-    vector, sums = torch.randn(given.parameters), VectorSum(rank, member.transport)
+    vector, sums = torch.randn(given.parameters), VectorAllReduce(rank, member.transport)
 
     async def with_grpc(step: int) -> None:
-        mean, _ = await sums.add_up(Close(step, 0, {0: 1.0, 1: 1.0}, (), (len(vector), 0), "fp32", grace=10.0), vector)
+        mean, _ = await sums.all_reduce(
+            AllReducePlan(step, 0, {0: 1.0, 1: 1.0}, (), (len(vector), 0), "fp32", grace=10.0), vector
+        )
         assert mean is not None
 
     results = {"grpc": await timed(with_grpc, given.steps)}

@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.low_rank import MAX_IDLE, LowRank, rank_of
-from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded
+from grapevine.allreduce.low_rank import MAX_IDLE, LowRankCodec, rank_of
+from grapevine.allreduce.rounding import FINE_BLOCK, FactorInt8Codec
 
 SHAPE = (96, 128)
 
 
-def step(codecs: Sequence[LowRank], gradients: Sequence[Tensor | None], scale: float = 1.0) -> Tensor:
+def step(codecs: Sequence[LowRankCodec], gradients: Sequence[Tensor | None], scale: float = 1.0) -> Tensor:
     """Return the gradient of one matrix that all machines get."""
     first, second = (torch.empty(len(codecs), size) for size in codecs[0].sizes)
     found = torch.empty(len(codecs), *SHAPE)
@@ -30,8 +30,8 @@ def step(codecs: Sequence[LowRank], gradients: Sequence[Tensor | None], scale: f
     return found[0]
 
 
-def machines(count: int = 1) -> list[LowRank]:
-    return [LowRank([SHAPE], 32) for _ in range(count)]
+def machines(count: int = 1) -> list[LowRankCodec]:
+    return [LowRankCodec([SHAPE], 32) for _ in range(count)]
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +40,7 @@ def seeded() -> None:
 
 
 def test_large_matrices_get_smaller_by_the_ratio() -> None:
-    assert LowRank([(768, 3072)], 64).num_bytes == pytest.approx(4 * 768 * 3072 / 64, rel=0.02)
+    assert LowRankCodec([(768, 3072)], 64).num_bytes == pytest.approx(4 * 768 * 3072 / 64, rel=0.02)
     assert [rank_of(shape, 64) for shape in [(9000,), (10, 10), (16, 4096), (64, 48, 3, 3)]] == [None, None, 0, 3]
 
 
@@ -81,7 +81,7 @@ def test_a_machine_without_rows_forgets_its_residual() -> None:
 
 def test_the_wire_keeps_small_columns_beside_large_ones() -> None:
     blocks = torch.randn(5, FINE_BLOCK) * torch.tensor([1e-12, 1e9, 0, 1, torch.inf])[:, None]
-    part, wire = torch.cat([blocks.flatten(), torch.randn(7)]), FinelyRounded(blocks.numel() + 7, 7)
+    part, wire = torch.cat([blocks.flatten(), torch.randn(7)]), FactorInt8Codec(blocks.numel() + 7, 7)
     found = wire.decode(wire.encode(part), torch.empty_like(part))
     errors = (found[:-7].view_as(blocks) - blocks).norm(dim=1)
     assert (errors[:4] <= 0.01 * blocks[:4].norm(dim=1)).all()

@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close, WireName
-from grapevine.allreduce.rounding import INT8, Rounded
-from grapevine.allreduce.vector_sum import EXCHANGE_SECONDS, VectorSum, _Kind
+from grapevine.allreduce.decision import AllReducePlan, WireName
+from grapevine.allreduce.rounding import INT8, Int8Codec
+from grapevine.allreduce.vector_sum import EXCHANGE_SECONDS, VectorAllReduce, _VectorHistory
 from tests.transport.rig import Rig
 from tests.virtual.trainer import in_virtual_time
 
@@ -27,16 +27,16 @@ async def sums(
     rig = Rig("memory")
     try:
         members = await rig.cluster(num_machines)
-        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(members)]
+        machines = [VectorAllReduce(slot, member.transport) for slot, member in enumerate(members)]
         true: list[Tensor] = []
         computed: list[Tensor] = []
         for step in range(num_steps):
             vectors = torch.randn(num_machines, GRADIENTS + EXACT, generator=generator)
             weights = {slot: float(slot + 1) for slot in range(num_machines) if slot not in receivers}
-            close = Close(step, 0, weights, receivers, (GRADIENTS + EXACT, EXACT), wire)
+            close = AllReducePlan(step, 0, weights, receivers, (GRADIENTS + EXACT, EXACT), wire)
             found = await asyncio.gather(
                 *(
-                    machine.add_up(close, None if slot in receivers else vectors[slot])
+                    machine.all_reduce(close, None if slot in receivers else vectors[slot])
                     for slot, machine in enumerate(machines)
                 )
             )
@@ -88,15 +88,15 @@ async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost_and_th
     monkeypatch.setattr("grapevine.allreduce.vector_sum.SEGMENT_ELEMENTS", GRADIENTS // 3)
     rig = Rig("memory")
     try:
-        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(3))]
-        close = Close(0, 0, dict.fromkeys(range(3), 1.0), (), (GRADIENTS, 0), wire)
-        await asyncio.gather(*(machine.add_up(close, torch.ones(GRADIENTS)) for machine in machines))
+        machines = [VectorAllReduce(slot, member.transport) for slot, member in enumerate(await rig.cluster(3))]
+        close = AllReducePlan(0, 0, dict.fromkeys(range(3), 1.0), (), (GRADIENTS, 0), wire)
+        await asyncio.gather(*(machine.all_reduce(close, torch.ones(GRADIENTS)) for machine in machines))
         async with asyncio.timeout(EXCHANGE_SECONDS / 2):
-            adding = (machine.add_up(close._replace(step=1), torch.ones(GRADIENTS)) for machine in machines[:2])
+            adding = (machine.all_reduce(close._replace(step=1), torch.ones(GRADIENTS)) for machine in machines[:2])
             assert await asyncio.gather(*adding) == [(None, 2)] * 2
             again = close._replace(step=1, attempt=1, weights={0: 1.0, 1: 1.0})
             for total, _ in await asyncio.gather(
-                *(machines[i].add_up(again, torch.full((GRADIENTS,), 2.0 * i)) for i in (0, 1))
+                *(machines[i].all_reduce(again, torch.full((GRADIENTS,), 2.0 * i)) for i in (0, 1))
             ):
                 torch.testing.assert_close(total, torch.ones(GRADIENTS))
     finally:
@@ -107,10 +107,10 @@ async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost_and_th
 async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() -> None:
     rig = Rig("memory")
     try:
-        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(4))]
-        close = Close(0, 0, dict.fromkeys(range(4), 1.0), (), (4000, 3000), "int8")
+        machines = [VectorAllReduce(slot, member.transport) for slot, member in enumerate(await rig.cluster(4))]
+        close = AllReducePlan(0, 0, dict.fromkeys(range(4), 1.0), (), (4000, 3000), "int8")
         vector = torch.randn(4000, generator=torch.Generator().manual_seed(0))
-        for total, _ in await asyncio.gather(*(machine.add_up(close, vector) for machine in machines)):
+        for total, _ in await asyncio.gather(*(machine.all_reduce(close, vector) for machine in machines)):
             assert total is not None
             torch.testing.assert_close(total[1000:], vector[1000:])
     finally:
@@ -120,8 +120,8 @@ async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() 
 @pytest.mark.parametrize(("weight", "size"), [(0.0, (8, 0)), (1.0, (1 << 50, 0)), (1.0, (8, 9))])
 @in_virtual_time
 async def test_a_sum_that_does_not_fit_the_own_vector_fails(weight: float, size: tuple[int, int]) -> None:
-    machine = VectorSum(0, Mock())
-    assert await machine.add_up(Close(0, 0, {0: weight}, (), size, "int8"), torch.ones(8)) == (None, 0)
+    machine = VectorAllReduce(0, Mock())
+    assert await machine.all_reduce(AllReducePlan(0, 0, {0: weight}, (), size, "int8"), torch.ones(8)) == (None, 0)
 
 
 @in_virtual_time
@@ -132,16 +132,16 @@ async def test_later_sums_do_not_wait_until_a_paused_machine_has_read_the_last_o
     monkeypatch.setattr("grapevine.allreduce.vector_sum.LATE_SECONDS", EXCHANGE_SECONDS)
     rig, vector = Rig("memory"), torch.ones(GRADIENTS)
     try:
-        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(4))]
-        close = Close(0, 0, dict.fromkeys(range(4), 1.0), (), (GRADIENTS, 0), "fp32", grace=0.01)
-        await asyncio.gather(*(machine.add_up(close, vector) for machine in machines))
+        machines = [VectorAllReduce(slot, member.transport) for slot, member in enumerate(await rig.cluster(4))]
+        close = AllReducePlan(0, 0, dict.fromkeys(range(4), 1.0), (), (GRADIENTS, 0), "fp32", grace=0.01)
+        await asyncio.gather(*(machine.all_reduce(close, vector) for machine in machines))
         async with asyncio.timeout(EXCHANGE_SECONDS / 2):
             for step in (1, 2):
                 close = close._replace(step=step, weights=dict.fromkeys(range(3), 1.0), receivers=(3,))
-                found = await asyncio.gather(*(machine.add_up(close, vector) for machine in machines[:3]))
+                found = await asyncio.gather(*(machine.all_reduce(close, vector) for machine in machines[:3]))
                 assert [lost for _, lost in found] == [None] * 3
             close = close._replace(step=3, weights={0: 1.0, 1: 1.0}, receivers=(2, 3))
-            assert await machines[0].add_up(close, vector) == (None, 1)
+            assert await machines[0].all_reduce(close, vector) == (None, 1)
     finally:
         await rig.stop()
 
@@ -150,10 +150,10 @@ async def test_later_sums_do_not_wait_until_a_paused_machine_has_read_the_last_o
 async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_other() -> None:
     rig, vector = Rig("memory"), torch.randn(GRADIENTS, generator=torch.Generator().manual_seed(0))
     try:
-        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(2))]
+        machines = [VectorAllReduce(slot, member.transport) for slot, member in enumerate(await rig.cluster(2))]
         for step, scale in enumerate((1e6, 1.0)):
-            close = Close(step, 0, {0: 1.0, 1: 1.0}, (), (GRADIENTS, 0), "int8", kind=str(step))
-            (total, _), _ = await asyncio.gather(*(machine.add_up(close, scale * vector) for machine in machines))
+            close = AllReducePlan(step, 0, {0: 1.0, 1: 1.0}, (), (GRADIENTS, 0), "int8", kind=str(step))
+            (total, _), _ = await asyncio.gather(*(machine.all_reduce(close, scale * vector) for machine in machines))
         torch.testing.assert_close(total, vector, atol=0.1, rtol=0)
     finally:
         await rig.stop()
@@ -164,10 +164,10 @@ async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_o
     [(range(4), 3.0, 5.0), (range(4), 0.0, 4.0), (range(2), 3.0, 8.0), (range(5), 3.0, EXCHANGE_SECONDS)],
 )
 def test_an_exchange_may_be_late_by_the_grace_or_by_its_usual_time(owners: range, grace: float, limit: float) -> None:
-    kind = _Kind()
+    kind = _VectorHistory()
     kind.waits.extend([(2.0, 4), (1.0, 4)])
     kind.machines.update(range(4))
-    assert kind.limit(Close(0, 0, dict.fromkeys(owners, 1.0), (), (0, 0), "fp32", grace=grace), 0) == limit
+    assert kind.limit(AllReducePlan(0, 0, dict.fromkeys(owners, 1.0), (), (0, 0), "fp32", grace=grace), 0) == limit
 
 
 @pytest.mark.parametrize(("size", "num_exact"), [(0, 0), (5, 5), (1025, 0), (131072, 0), (300_001, 7)])
@@ -175,13 +175,13 @@ def test_rounded_parts_of_any_size_have_the_values_of_the_format_int8(size: int,
     part, count = torch.randn(size, generator=torch.Generator().manual_seed(size)), size - num_exact
     expected = part.clone()
     INT8.decode(INT8.encode(part[:count], INT8.new_payload(count)), expected[:count])
-    payload = Rounded(size, num_exact).encode(part, reads_back=True)
+    payload = Int8Codec(size, num_exact).encode(part, decodes_in_place=True)
     assert torch.equal(part, expected)
-    assert torch.equal(Rounded(size, num_exact).decode(payload, torch.empty(size)), expected)
+    assert torch.equal(Int8Codec(size, num_exact).decode(payload, torch.empty(size)), expected)
 
 
 def test_an_overflow_is_refused_and_does_not_reach_the_next_vector() -> None:
-    rounded = Rounded(2000, 0)
+    rounded = Int8Codec(2000, 0)
     with pytest.raises(ValueError, match="invalid vector"):
         rounded.decode(rounded.encode(torch.full((2000,), torch.inf)), torch.empty(2000))
     torch.testing.assert_close(rounded.decode(rounded.encode(torch.ones(2000)), torch.empty(2000)), torch.ones(2000))

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from grapevine.balancing.pace import Pace
-from grapevine.balancing.shards import Part, Share, divide
+from grapevine.balancing.pace import SpeedupMeter
+from grapevine.balancing.shards import ShardAssignment, ShardRange, assign_shards
 from grapevine.protocols.shared_batches.messages import Plan
 
 
 @pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, "1 samples (0.3%)"), (80, "80 samples (20.0%)")])
 def test_samples_that_were_left_out_are_mentioned(num_missing: int, percent: str | None) -> None:
-    pace = Pace()
+    pace = SpeedupMeter()
     for _ in range(11):
         pace.add(0.0, own=16.0, total=32.0, num_bytes=4)
     pace.num_missing = num_missing
@@ -22,7 +22,7 @@ def test_samples_that_were_left_out_are_mentioned(num_missing: int, percent: str
 
 
 def test_the_reason_for_a_small_gain_is_a_machine_that_has_left() -> None:
-    pace = Pace()
+    pace = SpeedupMeter()
     pace.num_machines = 2
     for _ in range(11):
         pace.add(0.0, own=16.0, total=16.0, num_bytes=4)
@@ -35,8 +35,8 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
     """Four machines make ten steps of 0.1 s, and then exchange their models for a second."""
     now = 0.0
     monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
-    pace = Pace()
-    pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+    pace = SpeedupMeter()
+    pace.use(ShardAssignment(ShardRange(0.0, 0.25), 0, 1.0, 4))
     for step in range(1, 31):
         now += 0.1
         pace.add(0.0, 16, 64)
@@ -50,10 +50,10 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
 @pytest.mark.parametrize("machine", range(4))
 def test_all_machines_show_the_same_gain_whatever_their_parts_are(machine: int) -> None:
     """The fastest machine needs 1 s for a sample, and 8 s for a batch. Together, they need 3 s, and the slowest one gets no sample."""
-    speeds, pace = {0: 1.0, 1: 1.0, 2: 0.8, 3: 0.2}, Pace()
+    speeds, pace = {0: 1.0, 1: 1.0, 2: 0.8, 3: 0.2}, SpeedupMeter()
     for plan, seconds in (
-        (Plan(divide(dict.fromkeys(speeds, 1.0)), 0), 10),
-        (Plan(divide(speeds, 8), 0, speeds=speeds), 3),
+        (Plan(assign_shards(dict.fromkeys(speeds, 1.0)), 0), 10),
+        (Plan(assign_shards(speeds, 8), 0, speeds=speeds), 3),
     ):
         pace.use(share := plan.share_of(machine))
         for _ in range(2 if seconds == 10 else 9):
@@ -63,20 +63,20 @@ def test_all_machines_show_the_same_gain_whatever_their_parts_are(machine: int) 
 
 
 def test_the_gain_stays_while_a_machine_comes_or_goes_and_ends_with_a_rest() -> None:
-    pace = Pace()
-    pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+    pace = SpeedupMeter()
+    pace.use(ShardAssignment(ShardRange(0.0, 0.25), 0, 1.0, 4))
     for _ in range(5):
         pace.add(0.0, 16, 64, computing=0.1)
-    pace.use(Share(Part(0.0, 0.2), 0, 1.0, 5))
+    pace.use(ShardAssignment(ShardRange(0.0, 0.2), 0, 1.0, 5))
     assert pace.gain == pytest.approx(4.0)
-    pace.use(Plan(divide({1: 1.0}), 0, (0,)).share_of(0))
+    pace.use(Plan(assign_shards({1: 1.0}), 0, (0,)).share_of(0))
     assert pace.gain == 1.0
 
 
 @pytest.mark.parametrize(("waiting", "reason"), [(0.0, "some peers are slower"), (0.05, "the steps are too short")])
 def test_a_slow_machine_is_the_reason_only_if_it_explains_the_gain(waiting: float, reason: str) -> None:
-    speeds, pace = {0: 1.0, 1: 1 / 3}, Pace()
-    pace.use(Plan(divide(speeds, 8), 0, speeds=speeds).share_of(0))
+    speeds, pace = {0: 1.0, 1: 1 / 3}, SpeedupMeter()
+    pace.use(Plan(assign_shards(speeds, 8), 0, speeds=speeds).share_of(0))
     for _ in range(5):
         pace.add(waiting, 6, 8, computing=0.06)
     assert pace.reason().startswith(reason)
@@ -86,15 +86,15 @@ def test_the_summary_counts_whole_first_steps_evaluations_and_pauses(monkeypatch
     """Alone, 30 steps of 0.4 s and three evaluations of 1 s take 15 s. Together, ten steps are whole, and the other ones wait 2.4 s."""
     now = 0.0
     monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
-    pace = Pace()
+    pace = SpeedupMeter()
     pace.add(0.0, 64, 64)
     for step in range(1, 31):
         if step == 11:
-            pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+            pace.use(ShardAssignment(ShardRange(0.0, 0.25), 0, 1.0, 4))
         own, waiting = (64, 0.0) if step <= 10 else (16, 2.02 if step == 15 else 0.02)
         now += 0.4 * own / 64 + waiting + (step % 10 == 0)
         pace.add(waiting, own, 64)
-    assert pace.whole_gain == pytest.approx(15 / 11.4)
+    assert pace.overall_speedup == pytest.approx(15 / 11.4)
     assert "4 peers: speedup 1.3 over the fastest single machine" in pace.summary()
 
 
@@ -105,8 +105,8 @@ def test_the_summary_counts_whole_first_steps_evaluations_and_pauses(monkeypatch
 def test_latency_is_named_if_it_explains_the_wait(
     round_trip: float, waiting: float, num_bytes: int, limit: str
 ) -> None:
-    pace = Pace()
-    pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+    pace = SpeedupMeter()
+    pace.use(ShardAssignment(ShardRange(0.0, 0.5), 0, 1.0, 2))
     pace.round_trip = round_trip
     for _ in range(5):
         pace.add(waiting, 16, 32, num_bytes, computing=0.1)
@@ -116,15 +116,15 @@ def test_latency_is_named_if_it_explains_the_wait(
 def test_steps_with_prefetched_whole_batches_say_nothing_about_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
-    pace = Pace()
-    pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+    pace = SpeedupMeter()
+    pace.use(ShardAssignment(ShardRange(0.0, 0.5), 0, 1.0, 2))
     for is_replicated in [True] * 9 + [False] * 3:
         now += 4.0 if is_replicated else 2.0
         own = 8 if is_replicated else 4
         pace.add(0.0, own, 2 * own, is_replicated=is_replicated)
         assert not any("in a shard" in sentence for sentence in pace.news())
     assert pace.gain == pytest.approx(2.0)
-    assert pace.whole_gain == pytest.approx(44 / 38)
+    assert pace.overall_speedup == pytest.approx(44 / 38)
 
 
 @pytest.mark.parametrize(
@@ -138,9 +138,9 @@ def test_steps_with_prefetched_whole_batches_say_nothing_about_shards(monkeypatc
 def test_the_reason_is_the_larger_measured_loss(
     whole: float | None, computing: float, waiting: float, reason: str
 ) -> None:
-    pace = Pace()
+    pace = SpeedupMeter()
     pace.whole_seconds.extend([whole] if whole else [])
-    pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+    pace.use(ShardAssignment(ShardRange(0.0, 0.5), 0, 1.0, 2))
     for _ in range(5):
         pace.add(waiting, 16, 32, computing=computing)
     assert reason in pace.reason()
@@ -149,10 +149,10 @@ def test_the_reason_is_the_larger_measured_loss(
 def test_steps_that_accumulate_more_batches_are_no_slowdown(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
-    pace = Pace()
+    pace = SpeedupMeter()
     for own, total in [(16, 16)] * 2 + [(32, 64)] * 5:
         if own < total:
-            pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+            pace.use(ShardAssignment(ShardRange(0.0, 0.5), 0, 1.0, 2))
         now += own / 16
         pace.add(0.0, own, total, size=total)
-    assert (pace.gain, pace.whole_gain) == pytest.approx((2.0, 21 / 11))
+    assert (pace.gain, pace.overall_speedup) == pytest.approx((2.0, 21 / 11))

@@ -6,7 +6,7 @@ import pytest
 
 from grapevine.checkpoints.legacy_log import decode_legacy
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Entry, Fact
+from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue
 
 ENTRY = '[0,[[3,0],"Net",[[0.1],[2.0],[[1.0,Infinity]],0.01],{"1":5,"0":3},{"1":0,"0":0},false,0.5,0.25,null]]'
 
@@ -17,9 +17,9 @@ def stored(header: str) -> bytes:
 
 def test_entries_and_facts_are_read() -> None:
     fingerprint = Fingerprint((0.1,), (2.0,), ((1.0, float("inf")),), 0.01)
-    expected = Entry((3, 0), "Net", fingerprint, {1: 5, 0: 3}, {1: 0, 0: 0}, seconds=0.5, gap=0.25, data=b"data")
+    expected = LogEntry((3, 0), "Net", fingerprint, {1: 5, 0: 3}, {1: 0, 0: 0}, seconds=0.5, gap=0.25, data=b"data")
     assert repr(decode_legacy(stored(ENTRY))) == repr(expected)
-    assert decode_legacy(stored("[10,[7,true,null]]")) == Fact(7, True, b"data")
+    assert decode_legacy(stored("[10,[7,true,null]]")) == SharedValue(7, True, b"data")
 
 
 @pytest.mark.parametrize(

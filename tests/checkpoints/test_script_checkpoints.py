@@ -15,11 +15,11 @@ from rich.console import Console
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.cli.export_script import checkpoints_in, newest_state
 from grapevine.monitoring.terminal.console import Reporter
-from grapevine.protocols.shared_calls.messages import Entry, Fact
-from grapevine.script.shared_calls.recovery.sources import Sources
+from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue
+from grapevine.script.shared_calls.recovery.sources import SourceDigests
 from grapevine.system.exit_codes import ConfigError
 
-MESSAGES: list[Entry | Fact] = [Fact(7, True, b"order"), Entry((1, 0), "call", data=b"result")]
+MESSAGES: list[LogEntry | SharedValue] = [SharedValue(7, True, b"order"), LogEntry((1, 0), "call", data=b"result")]
 
 
 def write(folder: Path, steps: int) -> Path:
@@ -106,11 +106,11 @@ def test_the_modules_in_a_config_map_have_the_same_path_in_each_pod(
         path = (tmp_path if module == "__main__" else real) / name  # Python imports from the real folder of the script
         monkeypatch.setitem(sys.modules, module, SimpleNamespace(__file__=str(path)))
     monkeypatch.chdir(tmp_path)
-    (sources := Sources(["train.py"])).update()
+    (sources := SourceDigests(["train.py"])).update()
     assert {*sources.digests} == {"train.py", "helper.py"}
 
 
 def test_a_configuration_outside_the_folder_is_a_source(tmp_path: Path) -> None:
     (path := tmp_path / "run.yaml").touch()
-    (sources := Sources(["absent.py", f"--config={path}"])).update()
+    (sources := SourceDigests(["absent.py", f"--config={path}"])).update()
     assert str(path) in sources.digests

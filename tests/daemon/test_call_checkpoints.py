@@ -16,27 +16,27 @@ from grapevine.checkpoints import script_checkpoints as files
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.leader import Options
-from grapevine.protocols.shared_calls.log import Log
-from grapevine.protocols.shared_calls.member import Member, Saved
-from grapevine.protocols.shared_calls.messages import Entry, Fact, Message, Offer
-from grapevine.protocols.shared_calls.replica import Replica, before
+from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.log import ReplicatedLog
+from grapevine.protocols.shared_calls.member import Member, StateSaved
+from grapevine.protocols.shared_calls.messages import LogEntry, Message, SharedValue, StateOffer
+from grapevine.protocols.shared_calls.replica import LogReplica, before
 from grapevine.system.exit_codes import ConfigError
 from tests.protocols.shared_calls.test_log import BRIEF, calls, content, fill
 
-FACT = Fact(7, True, b"order")
+FACT = SharedValue(7, True, b"order")
 
 
 class Host:
-    def __init__(self, folder: Path, log: Log | None = None) -> None:
-        self.log = log or Log(LogStore(), tail_bytes=50_000)
-        self.member = Member(0, Options(), host=0, replica=Replica(self.log))
+    def __init__(self, folder: Path, log: ReplicatedLog | None = None) -> None:
+        self.log = log or ReplicatedLog(LogStore(), tail_bytes=50_000)
+        self.member = Member(0, LeaderOptions(), host=0, replica=LogReplica(self.log))
         request = ClusterRequest([], {"checkpoint": str(folder), "checkpoint_every": 1e6})
         self._checkpoints = CallCheckpoints(request, 0, self.log)
 
     async def train(self, first: int, last: int) -> None:
         fill(self.log, calls(first, last))
-        saved = Saved(Offer((last, 1), 1, steps=last), before((last, 1)), [FACT])
+        saved = StateSaved(StateOffer((last, 1), 1, steps=last), before((last, 1)), [FACT])
         self._checkpoints.save(saved, torch.zeros(1, dtype=torch.uint8))
         await self._checkpoints.finish()
 
@@ -65,7 +65,7 @@ async def test_a_checkpoint_appends_only_the_new_entries(tmp_path: Path) -> None
 async def test_gradients_and_old_large_values_take_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_files, "FILE_BYTES", 50_000)
     monkeypatch.setattr(log_files, "WINDOW_BYTES", 150_000)
-    (host := Host(tmp_path)).log.add(gradients := Entry((0, 1), "gradients", is_sum=True, data=bytes(10)))
+    (host := Host(tmp_path)).log.add(gradients := LogEntry((0, 1), "gradients", is_sum=True, data=bytes(10)))
     for first in range(1, 100, 10):
         await host.train(first, first + 9)
     assert sum(map(len, snapshot(tmp_path).values())) < 350_000
@@ -132,14 +132,14 @@ async def test_a_host_continues_the_log_of_a_silent_one_in_its_own_files(tmp_pat
 
 
 async def test_checkpoints_continue_without_a_store_but_never_have_a_hole(tmp_path: Path) -> None:
-    host = Host(tmp_path, Log(max_bytes=50_000))
+    host = Host(tmp_path, ReplicatedLog(max_bytes=50_000))
     for first in range(1, 100, 10):
         await host.train(first, first + 9)
     assert host.log.forgotten
     await host.train(101, 300)
     assert len(await Host(tmp_path).resume()) == 100
     with pytest.raises(ConfigError, match="set TMPDIR"):
-        await Host(tmp_path, Log(max_bytes=50_000)).resume()
+        await Host(tmp_path, ReplicatedLog(max_bytes=50_000)).resume()
 
 
 @pytest.mark.parametrize(("number", "place"), [(1, "protocols/shared_calls"), (2, "daemon")])

@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close, WireName
-from grapevine.daemon.shared_calls.sums import CallSums
+from grapevine.allreduce.decision import AllReducePlan, WireName
+from grapevine.daemon.shared_calls.sums import CallReducer
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import FAILED, Progress, Route, Shards, Status
+from grapevine.protocols.shared_calls.messages import FAILED, PeerStatus, Route, ShardReport, StreamProgress
 from grapevine.protocols.shared_calls.routes import is_valid, make_route, role_of
 from tests.transport.rig import Rig
 
@@ -24,12 +24,12 @@ SIZE: Final = 40_000
 
 def decide(
     hosts: Sequence[int], owners: Sequence[int], *, step: int = 1, wire: WireName = "fp32", group_size: int = 0
-) -> tuple[Close, Route]:
+) -> tuple[AllReducePlan, Route]:
     """hosts: that of each process. The first process of each is no copy."""
     receivers = tuple(slot for slot in range(len(hosts)) if slot not in owners)
-    close = Close(step, 0, dict.fromkeys(owners, 1.0), receivers, (SIZE, 0), wire, grace=0.1)
-    statuses = {slot: Status(host=host, is_secondary=hosts.index(host) != slot) for slot, host in enumerate(hosts)}
-    shards = Shards((1,), "", Fingerprint(), is_streamed=True, group_size=group_size)
+    close = AllReducePlan(step, 0, dict.fromkeys(owners, 1.0), receivers, (SIZE, 0), wire, grace=0.1)
+    statuses = {slot: PeerStatus(host=host, is_secondary=hosts.index(host) != slot) for slot, host in enumerate(hosts)}
+    shards = ShardReport((1,), "", Fingerprint(), is_streamed=True, group_size=group_size)
     route = make_route(close, statuses, dict.fromkeys(owners, shards))
     assert is_valid(route, close)
     return close, route
@@ -39,22 +39,24 @@ class Scripts:
     """The sums of all processes. reports: what each daemon has told its script."""
 
     def __init__(self, hosts: Sequence[int], rig: Rig, writer: ThreadPoolExecutor) -> None:
-        self.rig, self.reports = rig, [list[Progress]() for _ in hosts]
-        self.sums: list[CallSums] = []
+        self.rig, self.reports = rig, [list[StreamProgress]() for _ in hosts]
+        self.sums: list[CallReducer] = []
         for slot, host in enumerate(hosts):
 
-            def neighbors(host: int = host) -> dict[int, CallSums]:
+            def neighbors(host: int = host) -> dict[int, CallReducer]:
                 return {other: each for other, each in enumerate(self.sums) if hosts[other] == host}
 
-            self.sums.append(CallSums(slot, rig.members[slot].transport, neighbors, writer, self.reports[slot].append))
+            self.sums.append(
+                CallReducer(slot, rig.members[slot].transport, neighbors, writer, self.reports[slot].append)
+            )
 
-    def begin(self, close: Close, route: Route, vectors: Tensor) -> asyncio.Future[list[None]]:
+    def begin(self, close: AllReducePlan, route: Route, vectors: Tensor) -> asyncio.Future[list[None]]:
         adding = []
         for sums, vector, reports in zip(self.sums, vectors, self.reports, strict=True):
             sums.memory, sums.dtype = vector.view(torch.uint8), vector.dtype
             reports.clear()
             if (host := sums.join(close, route)) is not None:
-                adding.append(sums.add_up(host, (close.step,), close, route))
+                adding.append(sums.all_reduce(host, (close.step,), close, route))
         return asyncio.gather(*adding)
 
     async def until(self, slots: Sequence[int], stop: int) -> None:
@@ -62,7 +64,7 @@ class Scripts:
             while not all(
                 self.reports[slot] and self.reports[slot][-1].stop in range(stop, SIZE + 1) for slot in slots
             ):
-                assert stop == FAILED or not any(Progress(FAILED) in self.reports[slot] for slot in slots)
+                assert stop == FAILED or not any(StreamProgress(FAILED) in self.reports[slot] for slot in slots)
                 await asyncio.sleep(0.005)
 
 
@@ -90,11 +92,11 @@ async def test_the_beginning_of_a_sum_returns_before_the_end_of_the_vectors_exis
         vectors = values.where(torch.arange(SIZE) < 3 * SIZE // 4, torch.nan)
         adding = cluster.begin(*decide(hosts, owners), vectors)
         for slot in owners:
-            cluster.sums[slot].fill(Progress(3 * SIZE // 4))
+            cluster.sums[slot].fill(StreamProgress(3 * SIZE // 4))
         await cluster.until(owners, 1)
         for slot in owners:
             vectors[slot, 3 * SIZE // 4 :] = values[slot, 3 * SIZE // 4 :]
-            cluster.sums[slot].fill(Progress(SIZE))
+            cluster.sums[slot].fill(StreamProgress(SIZE))
         await adding
         for slot in {*range(len(hosts))} - {*owners}:
             cluster.sums[slot].deliver((1,), lambda: None, is_short=True)
@@ -112,7 +114,7 @@ async def test_each_host_sends_one_vector_of_the_type_of_the_gradients_and_adds_
         vectors = torch.tensor([256.0, 1, 1, 0, 0, 0]).to(dtype)[:, None].repeat(1, SIZE)
         adding = cluster.begin(*decide(hosts, range(6), wire="fp32" if dtype.itemsize == 4 else "bf16"), vectors)
         for sums in cluster.sums:
-            sums.fill(Progress(SIZE))
+            sums.fill(StreamProgress(SIZE))
         await adding
         await cluster.until(range(6), SIZE)
         sent = sum(link.bytes_sent for member in cluster.rig.members for link in member.transport.traffic().values())
@@ -128,18 +130,18 @@ async def test_a_sum_fails_for_all_if_a_script_does_not_complete_its_vector(host
             vectors = torch.ones(3, SIZE)
             adding = cluster.begin(*decide(hosts, range(3), step=step), vectors)
             for slot, sums in enumerate(cluster.sums):
-                sums.fill(Progress(SIZE // 2 if (step, slot) == (3, 1) else SIZE))
+                sums.fill(StreamProgress(SIZE // 2 if (step, slot) == (3, 1) else SIZE))
             if step != 3:
                 await adding
                 await cluster.until(range(3), SIZE)
                 assert (vectors == 3).all()
                 continue
             if fault == "gives up":
-                cluster.sums[1].fill(Progress(FAILED))
+                cluster.sums[1].fill(StreamProgress(FAILED))
             elif fault == "goes on":
                 cluster.sums[1].leave_stream()
             async with asyncio.timeout(20):
-                while not all(Progress(FAILED) in cluster.reports[slot] for slot in (0, 2)):
+                while not all(StreamProgress(FAILED) in cluster.reports[slot] for slot in (0, 2)):
                     await asyncio.sleep(0.005)
             cluster.sums[1].leave_stream()
             await adding
@@ -152,9 +154,9 @@ async def test_a_receiver_does_not_wait_for_a_sum_that_the_others_never_made(mon
         late, old = cluster.sums[1], decide((0, 1), (0,))
         host = late.join(*old)
         assert host is not None
-        waiting = asyncio.ensure_future(late.add_up(host, (1,), *old))
+        waiting = asyncio.ensure_future(late.all_reduce(host, (1,), *old))
         adding = cluster.begin(*decide((0, 1), (0,), step=3), torch.ones(2, SIZE))
-        cluster.sums[0].fill(Progress(SIZE))
+        cluster.sums[0].fill(StreamProgress(SIZE))
         await asyncio.gather(waiting, adding)
         assert (late.has((1,)), late.has((3,))) == (False, True)
 
@@ -166,7 +168,7 @@ async def test_an_overflow_with_eight_bits_does_not_reach_the_next_sum() -> None
                 *decide((0, 1), (0, 1), step=step, wire="int8"), vectors := torch.full((2, SIZE), value)
             )
             for sums in cluster.sums:
-                sums.fill(Progress(SIZE))
+                sums.fill(StreamProgress(SIZE))
             await adding
             await asyncio.sleep(0.05)
         await cluster.until((0, 1), SIZE)

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from grapevine.allreduce.decision import Close
-from grapevine.allreduce.factor_sum import FactorSum
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.allreduce.factor_sum import LowRankAllReduce
 from grapevine.daemon.peer import Peer
 from grapevine.options.scripts import read_options
 from grapevine.sim.simulate import simulate
@@ -53,11 +53,13 @@ async def means(steps: list[tuple[int, list[float], Tensor]], ratio: float = 64)
     """Return the result of each (step, weights, vectors) of three machines. A fourth one only receives it."""
     rig, found = Rig("memory"), []
     try:
-        machines = [FactorSum(slot, each.transport, ratio) for slot, each in enumerate(await rig.cluster(4))]
+        machines = [LowRankAllReduce(slot, each.transport, ratio) for slot, each in enumerate(await rig.cluster(4))]
         for attempt, (step, weights, vectors) in enumerate(steps):
-            close = Close(step, attempt, dict(enumerate(weights)), (3,), (SIZE, 2), "fp32", shapes=((SIDE, SIDE),))
+            close = AllReducePlan(
+                step, attempt, dict(enumerate(weights)), (3,), (SIZE, 2), "fp32", shapes=((SIDE, SIDE),)
+            )
             pairs = zip(machines, [*vectors, None], strict=True)
-            (first, _), *others = await asyncio.gather(*(machine.add_up(close, own) for machine, own in pairs))
+            (first, _), *others = await asyncio.gather(*(machine.all_reduce(close, own) for machine, own in pairs))
             assert first is not None
             for other, _ in others:
                 torch.testing.assert_close(other, first, rtol=0, atol=0, equal_nan=True)
@@ -109,19 +111,21 @@ def test_a_task_with_a_straggler_learns_as_on_one_machine(straggler: str) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [0, 1])
 def test_a_peer_joins_late_and_another_is_lost_between_the_two_sums(lost: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    all_reduce, left = FactorSum._all_reduce, list[Peer]()
+    all_reduce, left = LowRankAllReduce._all_reduce, list[Peer]()
 
     async def scene() -> None:
         machines = Machines(**WIDE, algorithm="shared-batch", min_peers=2, max_rounds=200)
 
-        async def killing(own: FactorSum, close: Close, number: int, factors: Tensor, num_rounded: int) -> object:
+        async def killing(
+            own: LowRankAllReduce, close: AllReducePlan, number: int, factors: Tensor, num_rounded: int
+        ) -> object:
             if own._slot == lost and number and len(close.owners) == 3 and not left:
                 machines.transports[lost].kill()
                 machines.peers[lost].request_stop("the test killed it")
                 left.extend((machines.peers[1 - lost], machines.peers[2]))
             return await all_reduce(own, close, number, factors, num_rounded)
 
-        monkeypatch.setattr(FactorSum, "_all_reduce", killing)
+        monkeypatch.setattr(LowRankAllReduce, "_all_reduce", killing)
         for slot in range(2):
             machines.start(slot)
         await machines.until_rounds()

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import torch
 
-from grapevine.allreduce.pending import Pending
-from grapevine.channel.gossip import NUM_MARKS, Offer
+from grapevine.allreduce.pending import AccumulatedGradients
+from grapevine.channel.gossip import NUM_MARKS, GradientReady
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.daemon.gossip.gradient_log import AFTER, MAX_SUMS, SumLog
@@ -30,7 +30,7 @@ SLOTS = [0, 1, 3]
 
 class Site:
     def __init__(self, peer: int, ratio: float = 0.0, weighting: str = "samples") -> None:
-        self.pending, self.log, self.num_bytes = Pending(SIZES), SumLog(sum(SIZES)), 0
+        self.pending, self.log, self.num_bytes = AccumulatedGradients(SIZES), SumLog(sum(SIZES)), 0
         state = PeerState(peer, 5, torch.zeros(sum(SIZES)), ScriptOptimizer(""), 1, weighting)
         self.ring = GradientRing(state, SHAPES, ratio, self.pending, self.log)
 
@@ -39,7 +39,7 @@ class Site:
             self.pending.add(slot, part, weight, is_present=True)
 
     def wait(self, step: int, rate: float = 0.1, mark: float = 1.0, stride: float = 1.0) -> None:
-        offer = Offer((step, 0), (0, 0), 1.0, settings=f"rate {rate}", rate=rate, marks=(mark,) * NUM_MARKS)
+        offer = GradientReady((step, 0), (0, 0), 1.0, settings=f"rate {rate}", rate=rate, marks=(mark,) * NUM_MARKS)
         self.ring.request = offer._replace(stride=stride), SLOTS
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.daemon.shared_batches import driver as stepping
 from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.protocols.shared_batches.steps import Steps
@@ -26,7 +26,7 @@ async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeyp
         return compute(*args)
 
     monkeypatch.setattr(stepping, "_mean", slow_mean)
-    close = Close(0, 0, {0: 1.0, 1: 3.0}, (2,), (4, 0), "fp32")
+    close = AllReducePlan(0, 0, {0: 1.0, 1: 3.0}, (2,), (4, 0), "fp32")
     for slot in range(3):
         one = StepDriver(Steps(slot), cast(Any, None), cast(Any, None), neighbors)
         one._vector = torch.full((4,), float(slot))

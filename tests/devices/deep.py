@@ -22,8 +22,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from grapevine.script.shared_calls.reduction.buckets import Buckets
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.buckets import GradientBuckets
+from grapevine.script.shared_calls.reduction.group import HostGroup
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device, work
 
@@ -74,9 +74,9 @@ class GlooOnDevice:
 
 
 def observe(stalls: list[bool]) -> None:
-    finish = Buckets.finish
+    finish = GradientBuckets.finish
 
-    def counted(buckets: Buckets, gradients: dict[Tensor, Tensor]) -> bool:
+    def counted(buckets: GradientBuckets, gradients: dict[Tensor, Tensor]) -> bool:
         role, is_early = buckets._role, buckets._num_flattened > 0
         if stalls and buckets._patience < 7 and stalls.pop():
             time.sleep(8)
@@ -84,7 +84,7 @@ def observe(stalls: list[bool]) -> None:
         sums.update([role, "early" if is_early else "late", "done" if has_sum else "failed"])
         return has_sum
 
-    Buckets.finish = counted  # type: ignore[method-assign,assignment]
+    GradientBuckets.finish = counted  # type: ignore[method-assign,assignment]
 
 
 def keep_together(step: int) -> None:
@@ -99,11 +99,11 @@ def keep_together(step: int) -> None:
 def main() -> None:
     device, stalls = torch.device("cpu") if "cpu" in OPTIONS else open_device(), list[bool]()
     dtype = torch.bfloat16 if "bfloat16" in OPTIONS else torch.float32
-    vars(sys.modules[Buckets.__module__])["MIN_CPU_BYTES"] = 1 << 18
+    vars(sys.modules[GradientBuckets.__module__])["MIN_CPU_BYTES"] = 1 << 18
     if "gloo" in OPTIONS:
-        vars(sys.modules[Group.__module__])["_backend_class"] = lambda _: GlooOnDevice
+        vars(sys.modules[HostGroup.__module__])["_backend_class"] = lambda _: GlooOnDevice
     if "broken" in OPTIONS:
-        vars(sys.modules[Group.__module__])["_backend_class"] = lambda _: object
+        vars(sys.modules[HostGroup.__module__])["_backend_class"] = lambda _: object
     observe(stalls)
     torch.manual_seed(0)
     model = Model(float(OPTIONS.get("sample", 0.006))).to(device, dtype)

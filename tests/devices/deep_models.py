@@ -16,8 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.tensors.trees import take_apart
-from grapevine.script.shared_calls.trials.trial import Trial
+from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
+from grapevine.script.shared_calls.tensors.trees import flatten_tree
 from tests.devices.device import open_device
 from tests.script.shared_calls.imagined import imagined
 
@@ -89,8 +89,8 @@ def main(name: str, leak: str = "0") -> None:
     torch.manual_seed(0)
     model, options, loss_of = {"resnet": resnet, "language": language}[name](device, Leak(float(leak)))
     if float(leak):
-        recipe = Trial(model, take_apart(((), options)), lambda given: model(**given[1])).run()
-        print("obstacles", json.dumps([recipe.obstacle]))
+        sharding_spec = ShardabilityCheck(model, flatten_tree(((), options)), lambda given: model(**given[1])).run()
+        print("obstacles", json.dumps([sharding_spec.obstacle]))
         return
 
     def step() -> tuple[Tensor, Tensor]:

@@ -33,10 +33,10 @@ def main() -> None:
     virtual_time = patch.multiple(time, monotonic=clock.monotonic, monotonic_ns=clock.monotonic_ns, sleep=clock.sleep)
     with virtual_time, imagined() as cluster:
         train.main()
-    seconds = cluster.gain._at_step["all"]
+    seconds = cluster.profiler._at_step["all"]
     print("divided", cluster.num_divided)
     print("together", seconds)
-    print("alone", cluster.gain.gain * seconds)
+    print("alone", cluster.profiler.gain * seconds)
 
 
 if __name__ == "__main__":

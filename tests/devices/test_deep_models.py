@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from grapevine.script.shared_calls.profile.recipe import MIXES
+from grapevine.script.shared_calls.profile.sharding_spec import MIXES_SAMPLES
 from tests.devices.test_processes import printed
 from tests.script.machines import Start
 
@@ -37,10 +37,10 @@ def test_a_language_model_with_lora_is_divided_in_bfloat16(machine: Start) -> No
 
 
 def test_resnet_18_is_refused_for_a_dependence_below_the_rounding_of_tf32(machine: Start) -> None:
-    assert printed("obstacles", run(machine, "resnet", "1e-4"))[0] == MIXES
+    assert printed("obstacles", run(machine, "resnet", "1e-4"))[0] == MIXES_SAMPLES
 
 
 @pytest.mark.scripts
 def test_a_language_model_is_refused_for_a_dependence_below_the_rounding_of_bfloat16(machine: Start) -> None:
     pytest.importorskip("peft")
-    assert printed("obstacles", run(machine, "language", "2e-3"))[0] == MIXES
+    assert printed("obstacles", run(machine, "language", "2e-3"))[0] == MIXES_SAMPLES

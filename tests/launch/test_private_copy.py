@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.channel.reached import Reached
+from grapevine.channel.reached import ReachedStep
 from grapevine.channel.variables import CLUSTER
 from grapevine.launch.folders import private_copy, shared_folder
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
@@ -161,7 +161,7 @@ class Machine(Workplaces):
 
     def train(self, steps: int, *unsaved: str, **files: str) -> None:
         write(self.cwd, files)
-        Reached(steps, unsaved).save(self.folder)
+        ReachedStep(steps, unsaved).save(self.folder)
 
     def end(self, *, has_succeeded: bool = True) -> None:
         assert self.finish(has_succeeded=has_succeeded)

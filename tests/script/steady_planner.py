@@ -13,7 +13,7 @@ import runpy
 from typing import Final
 
 from grapevine.protocols.shared_calls import planning, step_choice
-from grapevine.protocols.shared_calls.retries import Retries
+from grapevine.protocols.shared_calls.retries import RetryPolicy
 from grapevine.script.shared_calls.profile import budget
 from grapevine.script.shared_calls.profile.step_timer import CONTENTION
 
@@ -21,7 +21,7 @@ from grapevine.script.shared_calls.profile.step_timer import CONTENTION
 MIN_CALL_SECONDS: Final = 0.03
 
 
-class SteadyRetries(Retries):
+class SteadyRetries(RetryPolicy):
     """Assumes that a shared call takes at most half as long as a whole one."""
 
     def should_shard(
@@ -42,8 +42,8 @@ class SteadyRetries(Retries):
 
 def install() -> None:
     for module in (planning, step_choice):
-        assert vars(module)["Retries"] in (Retries, SteadyRetries)
-        vars(module).update(Retries=SteadyRetries)
+        assert vars(module)["RetryPolicy"] in (RetryPolicy, SteadyRetries)
+        vars(module).update(RetryPolicy=SteadyRetries)
     budget.ALLOWANCE_SECONDS = math.inf
 
 

@@ -71,10 +71,10 @@ def test_a_straggler_that_pauses_has_equal_weights(machine: Start, open_end: Ope
 #: its weights by less than the tolerance of a fingerprint.
 MISSING = """
 import sys, zlib, torch
-from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.communicator import Communicator
 from tests.script.scripts import emulation, open_end
 
-add_up, num_sums = Exchanges.try_all_reduce, 0
+add_up, num_sums = Communicator.try_all_reduce, 0
 
 def lossy_add_up(exchanges, total):
     global num_sums
@@ -86,7 +86,7 @@ def lossy_add_up(exchanges, total):
             vector = None
     return vector, has_own
 
-Exchanges.try_all_reduce = lossy_add_up
+Communicator.try_all_reduce = lossy_add_up
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(200, 200), emulation.Slow())
 optimizer = torch.optim.SGD(model.parameters(), 1e-4)

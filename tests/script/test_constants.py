@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import AdamW
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.shared_calls.recovery import state as of_calls
 from grapevine.script.state import training_state as of_loader
@@ -48,14 +48,14 @@ class Lora:
 
     def read(self) -> bytes:
         if self.split == "calls":
-            state = of_calls.read_state(of_calls.Training([self.optimizer], [self.model], []), is_final=False)
+            state = of_calls.read_state(of_calls.TrainingObjects([self.optimizer], [self.model], []), is_final=False)
         else:
             state = of_loader.read_state([self.optimizer], [], ModelBuffers())
         return pack_tree(state).numpy().tobytes()
 
     def restore(self, packed: bytes) -> None:
         if self.split == "calls":
-            of_calls.restore_state(of_calls.Training([self.optimizer], [self.model], []), unpack_tree(packed))
+            of_calls.restore_state(of_calls.TrainingObjects([self.optimizer], [self.model], []), unpack_tree(packed))
         else:
             of_loader.restore_state(unpack_tree(packed), [self.optimizer], [], ModelBuffers())
 
@@ -111,10 +111,10 @@ class Other:
     def allocate(self, num_elements: int) -> Tensor:
         return torch.zeros(num_elements)
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         self.sizes.append(len(vector))
         self.add(vector)
-        return Sum(2.0, 0b11, True, contribution.settings)
+        return AllReduceResult(2.0, 0b11, True, contribution.settings)
 
 
 class Buffered:

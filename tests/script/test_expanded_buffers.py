@@ -19,7 +19,7 @@ Load = Callable[[], object]
 
 
 def save_calls(model: nn.Module) -> Load:
-    training = of_calls.Training([SGD(model.parameters())], [model], [])
+    training = of_calls.TrainingObjects([SGD(model.parameters())], [model], [])
     saved = pack_tree(of_calls.read_state(training, is_final=True)).numpy().tobytes()
     return lambda: of_calls.restore_state(training, unpack_tree(saved))
 

@@ -15,7 +15,7 @@ import grapevine
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_batches.best_model import scores_and_copies
-from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
+from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
 from grapevine.script.state import training_state
 from grapevine.script.state.model_buffers import ModelBuffers
 from grapevine.script.state.scope import JoinScope
@@ -54,7 +54,7 @@ def test_no_state_contains_unrelated_tensors() -> None:
         for state in (
             variables,
             scores_and_copies([optimizer]),
-            read_state(Training([optimizer], [model], []), is_final=False),
+            read_state(TrainingObjects([optimizer], [model], []), is_final=False),
             training_state.read_state([optimizer], [], ModelBuffers()),
         ):
             assert torch.tensor(SECRET).numpy().tobytes() not in packed(state)
@@ -63,7 +63,7 @@ def test_no_state_contains_unrelated_tensors() -> None:
 def test_a_state_restores_followers_but_no_unrelated_model() -> None:
     model, another = network(), network(1.0)
     ema, optimizer = copy.deepcopy(model), torch.optim.SGD(model.parameters(), 0.1)
-    training, scope = Training([optimizer], [model], []), JoinScope([model], [optimizer])
+    training, scope = TrainingObjects([optimizer], [model], []), JoinScope([model], [optimizer])
     with scope.active(), scope.tracking_followers():
         best = copy.deepcopy(model)
         optimizer.step()

@@ -15,7 +15,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from tqdm import tqdm  # type: ignore[import-untyped]
 
-from grapevine.channel.messages import Advanced
+from grapevine.channel.messages import ProgressReport
 from grapevine.daemon.script_watch import TimeLeft
 from grapevine.script import progress
 from grapevine.script.patching import outside_compiler
@@ -23,11 +23,11 @@ from tests.script.machines import Start
 
 
 @pytest.fixture
-def reports(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Advanced]]:
+def reports(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[ProgressReport]]:
     """Return a list that gets a report after each step of an optimizer."""
     monkeypatch.setattr(progress, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(tqdm, "monitor_interval", 0)  # its thread would outlive the test
-    found: list[Advanced] = []
+    found: list[ProgressReport] = []
     with register_optimizer_step_post_hook(outside_compiler(progress.ProgressReporter(found.append).after_step)):
         yield found
 
@@ -40,21 +40,23 @@ def bar(total: int, **options: bool) -> Iterator[int]:
     return iter(tqdm(range(total), file=io.StringIO(), mininterval=0, miniters=1, **options))
 
 
-def test_the_bar_of_an_epoch_divides_the_bar_of_the_epochs(reports: list[Advanced]) -> None:
+def test_the_bar_of_an_epoch_divides_the_bar_of_the_epochs(reports: list[ProgressReport]) -> None:
     for _ in bar(2):
         for _ in bar(4):
             step()
-    assert reports == [Advanced("cpu", "tqdm bar", done / 8) for done in range(8)]
+    assert reports == [ProgressReport("cpu", "tqdm bar", done / 8) for done in range(8)]
 
 
-def test_bars_that_are_full_disabled_or_endless_show_no_progress(reports: list[Advanced]) -> None:
+def test_bars_that_are_full_disabled_or_endless_show_no_progress(reports: list[ProgressReport]) -> None:
     with tqdm(total=3, initial=3, file=io.StringIO()), tqdm(file=io.StringIO()):
         for _ in bar(1, disable=True):
             step()
-    assert reports == [Advanced("cpu")]
+    assert reports == [ProgressReport("cpu")]
 
 
-def test_the_running_engine_counts_and_not_its_bar(reports: list[Advanced], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_running_engine_counts_and_not_its_bar(
+    reports: list[ProgressReport], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An engine that has not run has no numbers, and reading them raises an error."""
 
     class Engine:
@@ -71,7 +73,7 @@ def test_the_running_engine_counts_and_not_its_bar(reports: list[Advanced], monk
         step()
     engines.pop()
     step()
-    assert reports == [Advanced("cpu", "Ignite", 0.75), Advanced("cpu")]
+    assert reports == [ProgressReport("cpu", "Ignite", 0.75), ProgressReport("cpu")]
 
 
 def test_a_gpu_has_its_number_on_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,7 +95,7 @@ def test_the_time_left_falls_between_changes_but_not_while_the_training_stands_s
 
 @pytest.mark.scripts
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler itself
-def test_a_compiled_step_reports_too(reports: list[Advanced]) -> None:
+def test_a_compiled_step_reports_too(reports: list[ProgressReport]) -> None:
     parameter = torch.nn.Parameter(torch.zeros(1))
     parameter.grad = torch.ones(1)
     compiled = torch.compile(torch.optim.SGD([parameter], 0.1).step, backend="eager")

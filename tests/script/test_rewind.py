@@ -39,7 +39,7 @@ class Peer(ExitStack):
         if copy is not None:
             self.enter_context(chdir(str(copy.cwd)))
             self.enter_context(redirected(OwnFiles(copy.folder / OUTSIDE, lambda: self.calls > 0, 0.0)))
-        self.guard = StaleWeightGuard(lambda: not self.is_exact, self.fall_behind, lambda: self.calls)
+        self.guard = StaleWeightGuard(lambda: not self.is_exact, self.start_fast_forward, lambda: self.calls)
         journal = FileJournal(folder, is_standby=copy is not None)
         self.rewind = FileRewind(
             journal,
@@ -51,7 +51,7 @@ class Peer(ExitStack):
         self.enter_context(self.rewind.active())
         self.enter_context(self.guard.active())
 
-    def fall_behind(self) -> None:
+    def start_fast_forward(self) -> None:
         self.is_exact = False
         self.guard.begin()
 
@@ -195,14 +195,14 @@ def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(style: st
         with Peer() as peer:
             assert resume() == start
             if not is_exact:
-                peer.fall_behind()
+                peer.start_fast_forward()
             peer.train(save, start + 1, killed_at)
         with Peer("after all peers have stopped"):
             assert resume() == (max(4, killed_at) if is_exact else 4)
     with Peer() as peer:
         assert resume() == start
         if not is_exact:
-            peer.fall_behind()
+            peer.start_fast_forward()
         peer.train(save, start + 1, 7)
         peer.is_exact = True
         peer.train(save, 8, 9)
@@ -216,14 +216,14 @@ def test_a_peer_that_falls_behind_keeps_its_newest_checkpoint_until_it_has_a_new
     save, resume = STYLES[style]
     with Peer() as peer:
         peer.train(save, 1, 2)
-        peer.fall_behind()
+        peer.start_fast_forward()
         peer.train(save, 3, 4)
         peer.is_exact = True
         peer.train(save, 5, 6)
         assert resume() == 6
         with peer.rewind.paused():
             assert len(os.listdir("out") if os.path.isdir("out") else ()) <= 1 or style == "numbered"
-        peer.fall_behind()
+        peer.start_fast_forward()
         peer.train(save, 7, 8)
     with Peer("after all peers have stopped"):
         assert resume() == 6
@@ -236,7 +236,7 @@ def test_a_small_binary_file_does_not_replace_the_newest_checkpoint(is_restarted
             peer.train(pruned_by_glob, 1, 2)
     with Peer() as peer:
         peer.train(pruned_by_name, 1, 2)
-        peer.fall_behind()
+        peer.start_fast_forward()
         peer.train(pruned_by_name, 3, 4)
         peer.is_exact = True
         peer.train(lambda _: Path("loss.png").write_bytes(b"\0" * 100), 5, 6)
@@ -251,7 +251,7 @@ def test_a_best_model_from_before_the_restart_is_used_if_it_is_complete(is_compl
         if is_complete:
             peer.train(in_place, 2, 2)
     with Peer() as peer:
-        peer.fall_behind()
+        peer.start_fast_forward()
         peer.train(lambda _: torch.save("wrong", "best.pt"), 1, 1)
         peer.is_exact = True
         assert (torch.load("best.pt"), peer.is_exact) == (("right", True) if is_complete else ("wrong", False))
@@ -315,7 +315,7 @@ def test_a_peer_that_continues_alone_saves_again_after_its_newest_checkpoint(kil
 
 def test_a_new_run_sees_weights_that_the_user_has_copied_into_an_incomplete_folder() -> None:
     with Peer() as peer:
-        peer.fall_behind()
+        peer.start_fast_forward()
         peer.train(in_folder, 1, 1)
     save_file({"epoch": torch.tensor(1)}, "out/1/model.safetensors")
     with Peer("second"):

@@ -36,7 +36,7 @@ class Script(ExitStack):
     def _count(self) -> None:
         self.num_reads += 1
 
-    def fall_behind(self) -> None:
+    def start_fast_forward(self) -> None:
         self.is_wrong = True
         self.files.begin()
 
@@ -107,7 +107,7 @@ def test_a_file_is_right_or_absent(way: str, script: Script, capsys: pytest.Capt
     save, read = WAYS[way]
     for name in ("older", "replaced"):
         save(OLDER, name)
-    script.fall_behind()
+    script.start_fast_forward()
     for name in ("older", "replaced", "absent"):
         save(WRONG, name)
     script.is_wrong = False
@@ -125,7 +125,7 @@ def test_a_file_is_right_or_absent(way: str, script: Script, capsys: pytest.Capt
 
 
 def test_a_buffer_stays_wrong_after_the_fast_forward(script: Script, capsys: pytest.CaptureFixture[str]) -> None:
-    script.fall_behind()
+    script.start_fast_forward()
     best = to_buffer(WRONG)
     script.is_wrong = False
     Path("best.pt").write_bytes(best.getvalue())
@@ -138,7 +138,7 @@ def test_a_buffer_stays_wrong_after_the_fast_forward(script: Script, capsys: pyt
 
 def test_a_file_that_was_opened_before_the_fast_forward_is_absent(script: Script) -> None:
     with open("model.pt", "wb") as file:
-        script.fall_behind()
+        script.start_fast_forward()
         torch.save(WRONG, file)
     script.close()
     assert os.listdir() == []
@@ -150,7 +150,7 @@ def test_text_and_older_checkpoints_are_written_moved_and_deleted_as_usual(
     for name in ("last.pt", "first.pt"):
         torch.save(OLDER, name)
         os.utime(name, (0, 0))
-    script.fall_behind()
+    script.start_fast_forward()
     os.rename("last.pt", "before.pt")
     torch.save(WRONG, "first.pt")
     os.remove("first.pt")
@@ -164,7 +164,7 @@ def test_text_and_older_checkpoints_are_written_moved_and_deleted_as_usual(
 def test_a_folder_is_renamed_and_deleted_with_its_unsaved_files(
     script: Script, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    script.fall_behind()
+    script.start_fast_forward()
     torch.save(WRONG, "config")
     for step in "12":
         os.mkdir("new")
@@ -211,7 +211,7 @@ def test_a_resumed_script_gets_the_best_weights_of_the_interrupted_run(
         described = script.files.describe()
     for run in ("version_1", "version_2"):
         with Script() as script:
-            script.fall_behind()
+            script.start_fast_forward()
             script.files.expect(described)
             best = train(script, run, range(5), keep, WRONG)
             script.is_wrong = False
@@ -236,7 +236,7 @@ def test_a_resumed_script_does_not_trust_a_file_that_is_older_than_its_checkpoin
         described = first.files.describe()
     torch.save(OLDER, "best.pt")
     os.utime("best.pt", (earlier, earlier))
-    script.fall_behind()
+    script.start_fast_forward()
     script.calls = 1
     torch.save(WRONG, name)
     script.is_wrong = False

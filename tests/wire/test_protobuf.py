@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_ori
 import pytest
 from torch import Tensor
 
-from grapevine.balancing.shards import Part
+from grapevine.balancing.shards import ShardRange
 from grapevine.protocols.shared_batches import messages as batches
 from grapevine.protocols.shared_calls import messages as calls
 from grapevine.wire.encoding import Bits, Encoding
@@ -30,7 +30,7 @@ VALUES: dict[Any, list[Any]] = {
     str: ["", "ff"],
     bytes: [b""],
     Bits: [0, 1 << 80],
-    Part: [Part(0.0, 0.0), Part(0.1, 1.0)],
+    ShardRange: [ShardRange(0.0, 0.0), ShardRange(0.1, 1.0)],
     Tensor: [None],
 }
 hints_of = cache(get_type_hints)
@@ -45,7 +45,7 @@ def example(kind: Any, chance: random.Random) -> Any:
     if origin in (Union, UnionType):
         return chance.choice([None, example(arguments[0], chance)])
     if origin is dict:
-        size = chance.randrange(arguments[1] is Part, 4)
+        size = chance.randrange(arguments[1] is ShardRange, 4)
         return {example(int, chance): example(arguments[1], chance) for _ in range(size)}
     if origin is tuple:
         kinds = arguments[:1] * chance.randrange(3) if ... in arguments else arguments
@@ -101,9 +101,9 @@ def test_a_tuple_must_agree_with_the_schema(name: str, fields: dict[str, Any], p
 SCRIPT = """
 import os, sys
 import grapevine.script.cluster, grapevine.script.script_process
-from grapevine.protocols.shared_calls.messages import Fingerprint, Mark, decode, encode
+from grapevine.protocols.shared_calls.messages import Fingerprint, FingerprintReport, decode, encode
 os.environ["PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"] = "python"
-mark = Mark((1, 0), Fingerprint(inputs=((), (1.0,))))
+mark = FingerprintReport((1, 0), Fingerprint(inputs=((), (1.0,))))
 assert decode(encode(mark)) == mark
 from google.protobuf.internal import api_implementation
 assert api_implementation.Type() == "python" and "grpc" not in sys.modules

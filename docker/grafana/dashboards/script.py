@@ -22,7 +22,7 @@ from dashboards.panels import (
     value_table,
 )
 from dashboards.promql import applied_samples, copy_label, idle, rate, share
-from grapevine.members.script_status import LIMITS, PROBLEMS, STATES, TIME_PARTS
+from grapevine.members.script_status import BOTTLENECKS, PROBLEMS, STATES, TIME_PARTS
 
 RUN = 'run="$run"'
 MACHINE = "{{host}} (peer {{peer}})"
@@ -209,7 +209,7 @@ def _speed() -> Section:
                 unit="none",
                 width=THIRD,
                 stacked=True,
-                names=LIMITS,
+                names=BOTTLENECKS,
             ),
             time_series(
                 "Shard size",

@@ -13,7 +13,7 @@ Shapes: TypeAlias = tuple[tuple[Number, ...], ...]
 
 
 class Contribution(NamedTuple):
-    """Describes this peer's input to an all-reduce. The flat gradient itself is a separate argument of `add_up`.
+    """Describes this peer's input to an all-reduce. The flat gradient itself is a separate argument of `all_reduce`.
 
     Attributes:
         kind: The optimizer's index, a hyphen, and a hash of its parameter shapes. All peers must all-reduce the same kinds in the same
@@ -50,7 +50,7 @@ def optimizer_of(kind: str) -> str:
     return kind.partition("-")[0]
 
 
-class Sum(NamedTuple):
+class AllReduceResult(NamedTuple):
     """Describes the result of an all-reduce. The vector itself now contains the weighted mean over all peers.
 
     Attributes:
@@ -67,16 +67,16 @@ class Sum(NamedTuple):
 
 
 #: The result that tells a training loop to skip its optimizer step.
-SKIPPED: Final = Sum(0.0, 0, True, "")
+SKIPPED: Final = AllReduceResult(0.0, 0, True, "")
 
 
-class Adder(Protocol):
+class Reducer(Protocol):
     """All-reduces flat gradients across the peers."""
 
     def allocate(self, num_elements: int) -> Tensor:
-        """Return memory for a vector [num_elements] of float32 that `add_up` accepts without a copy."""
+        """Return memory for a vector [num_elements] of float32 that `all_reduce` accepts without a copy."""
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         """Replace a vector in place by the weighted mean over all peers.
 
         Blocks until every peer has contributed, or until the stragglers are dropped.

@@ -14,7 +14,7 @@ from grapevine.wire.encoding import Amount, Number
 WireName: TypeAlias = Literal["fp32", "bf16", "int8", "factors"]
 
 
-class Close(NamedTuple):
+class AllReducePlan(NamedTuple):
     """The leader's instruction to start a peer-to-peer all-reduce of large gradients.
 
     Attributes:

@@ -1,6 +1,7 @@
 """PowerSGD (`--compress`) for tasks and loader sharding: two small all-reduces of factors replace that of the gradient.
 
-Both belong to one `Close`, so the leader retries both if a peer is lost. A script runs the codec (low_rank.py) on its own device. A task
+Both belong to one `AllReducePlan`, so the leader retries both if a peer is lost. A script runs the codec (low_rank.py) on its own device.
+A task
 keeps its gradient and optimizer in the daemon, so its codec runs here.
 """
 
@@ -14,10 +15,10 @@ from typing import Final, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close
-from grapevine.allreduce.low_rank import LowRank
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.allreduce.low_rank import LowRankCodec
 from grapevine.allreduce.rounding import FINE_BLOCK
-from grapevine.allreduce.vector_sum import MAX_KINDS, THREAD_ELEMENTS, VectorSum
+from grapevine.allreduce.vector_sum import MAX_KINDS, THREAD_ELEMENTS, VectorAllReduce
 from grapevine.transport.base import Transport
 
 #: Error-feedback residuals are dropped if they go unused for this many steps, for instance because the peer was idle.
@@ -26,8 +27,8 @@ MAX_AGE: Final = 64
 Project: TypeAlias = Callable[[Tensor], Awaitable[Tensor | None]]
 
 
-class FactorSum:
-    """All-reduces a gradient as low-rank factors. It replaces `VectorSum` if the leader's `Close` includes shapes.
+class LowRankAllReduce:
+    """All-reduces a gradient as low-rank factors. It replaces `VectorAllReduce` if the leader's `AllReducePlan` includes shapes.
 
     Args:
         slot: This peer's id.
@@ -41,10 +42,10 @@ class FactorSum:
         self._ratio = ratio
         self.project = project
         # Each all-reduce has its own buffer, so the second can start while stragglers still receive the first.
-        self._sums = VectorSum(slot, transport), VectorSum(slot, transport)
-        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the step in which it was last used
+        self._sums = VectorAllReduce(slot, transport), VectorAllReduce(slot, transport)
+        self._codecs: dict[object, tuple[int, LowRankCodec]] = {}  # each with the step in which it was last used
 
-    async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
+    async def all_reduce(self, close: AllReducePlan, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Compute the compressed weighted mean of the peers' gradients.
 
         A failed or retried all-reduce drops the residuals, because its gradient was already added to them.
@@ -68,10 +69,10 @@ class FactorSum:
             return None, self._slot
         if self.project is not None:
             return await self._reduce_for_script(
-                close, LowRank(shapes, self._ratio), vector if weight else None, self.project
+                close, LowRankCodec(shapes, self._ratio), vector if weight else None, self.project
             )
         last = self._codecs.pop(key, None)
-        codec = last[1] if last and 0 < close.step - last[0] <= MAX_AGE else LowRank(shapes, self._ratio)
+        codec = last[1] if last and 0 < close.step - last[0] <= MAX_AGE else LowRankCodec(shapes, self._ratio)
 
         def tensors(flat: Tensor) -> list[Tensor]:
             return [part.view(shape) for part, shape in zip(flat.split_with_sizes(sizes), shapes, strict=True)]
@@ -109,7 +110,7 @@ class FactorSum:
         return mean, None
 
     async def _reduce_for_script(
-        self, close: Close, codec: LowRank, vector: Tensor | None, project: Project
+        self, close: AllReducePlan, codec: LowRankCodec, vector: Tensor | None, project: Project
     ) -> tuple[Tensor | None, int | None]:
         """Run both all-reduces for a script, which computes the factors itself.
 
@@ -134,7 +135,7 @@ class FactorSum:
         return result, None
 
     async def _all_reduce(
-        self, close: Close, number: int, factors: Tensor, num_rounded: int
+        self, close: AllReducePlan, number: int, factors: Tensor, num_rounded: int
     ) -> tuple[Tensor | None, int | None]:
         """All-reduce the first (`number` 0) or second (1) factors. Only the leading `num_rounded` elements are quantized."""
         if not len(factors):
@@ -143,5 +144,5 @@ class FactorSum:
         padded = torch.cat([factors, torch.zeros(max(FINE_BLOCK * len(close.owners) - len(factors), 0))])
         size = len(padded), len(padded) - num_rounded
         part = close._replace(attempt=2 * close.attempt + number, size=size, wire="factors")
-        mean, lost = await self._sums[number].add_up(part, padded)
+        mean, lost = await self._sums[number].all_reduce(part, padded)
         return None if mean is None else mean[: len(factors)], lost

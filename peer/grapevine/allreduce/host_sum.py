@@ -22,11 +22,11 @@ CHUNK_ELEMENTS: Final = 1 << 17
 INLINE: Final = 1 << 21
 
 
-class SumFailed(ValueError):
+class ReduceFailed(ValueError):
     """A script aborted the all-reduce or missed its deadline."""
 
 
-class HostSum:
+class HostReduce:
     """Incrementally sums the vectors of this host's scripts for one all-reduce.
 
     Args:
@@ -97,7 +97,7 @@ class HostSum:
         for listener in self.listeners:
             listener(vector, part, factor)
 
-    async def add_up(self, stop: int, total: Tensor | None, most: int = 0) -> tuple[Tensor, int]:
+    async def all_reduce(self, stop: int, total: Tensor | None, most: int = 0) -> tuple[Tensor, int]:
         """Wait until all scripts have written the elements before `stop`, and sum them.
 
         Args:
@@ -109,12 +109,12 @@ class HostSum:
             The vector that holds the sum, and the index up to which it is valid.
 
         Raises:
-            SumFailed: A script aborted or missed the deadline.
+            ReduceFailed: A script aborted or missed the deadline.
         """
         while not self.result.done() and min(self._filled.values()) < stop:
             self._has_changed.clear()
             if self._events.time() >= self._deadline:
-                raise SumFailed
+                raise ReduceFailed
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._deadline):
                     await self._has_changed.wait()
@@ -126,7 +126,7 @@ class HostSum:
             else:
                 await asyncio.to_thread(_add, vectors, total, self._num_added, stop)
         if self.result.done():  # a script may have changed its vector meanwhile
-            raise SumFailed
+            raise ReduceFailed
         self._num_added = stop
         return vectors[0] if total is None else total, stop
 

@@ -90,7 +90,7 @@ class _Matrix:
         return self._noise
 
 
-class LowRank:
+class LowRankCodec:
     """The PowerSGD codec for a list of gradients.
 
     Each step calls `load`, `write_first`, `read_first`, `write_second` and `read_second`, with an all-reduce after each write. Disable
@@ -223,7 +223,7 @@ class LowRank:
 @lru_cache(maxsize=16)
 def compressed_bytes(shapes: tuple[tuple[int, ...], ...], num_exact: int, ratio: float) -> int:
     """Return the compressed size of gradients with these shapes, plus `num_exact` float32 values."""
-    return LowRank(shapes, ratio).num_bytes + 4 * num_exact
+    return LowRankCodec(shapes, ratio).num_bytes + 4 * num_exact
 
 
 def _normalized(rows: Tensor) -> Tensor:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 
-class Gradient(NamedTuple):
+class SlotGradients(NamedTuple):
     """The mean gradients of selected slots.
 
     Attributes:
@@ -25,7 +25,7 @@ class Gradient(NamedTuple):
     present: Tensor
 
 
-class Pending:
+class AccumulatedGradients:
     """Accumulates a weighted sum of a script's gradients.
 
     Attributes:
@@ -47,7 +47,7 @@ class Pending:
         self._present[slot] = is_present or bool(self._weights[slot] and self._present[slot])
         self._weights[slot] += weight
 
-    def take(self, slots: list[int]) -> Gradient:
+    def take(self, slots: list[int]) -> SlotGradients:
         """Remove these slots, and return their means."""
         weights = [self._weights[slot] for slot in slots]
         values = _zeros(sum(self.sizes[slot] for slot in slots))
@@ -56,9 +56,9 @@ class Pending:
                 torch.div(self._sums[slot], weight, out=part)
         present = [float(bool(self._weights[slot]) and self._present[slot]) for slot in slots]
         self.clear(slots)
-        return Gradient(slots, values, values.new_tensor(weights), values.new_tensor(present))
+        return SlotGradients(slots, values, values.new_tensor(weights), values.new_tensor(present))
 
-    def put_back(self, taken: Gradient) -> None:
+    def put_back(self, taken: SlotGradients) -> None:
         """Undo `take`, keeping anything that was accumulated since."""
         parts = self.parts(taken.slots, taken.values)
         for slot, part, weight, present in zip(taken.slots, parts, taken.weights, taken.present, strict=True):

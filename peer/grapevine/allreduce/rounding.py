@@ -20,10 +20,10 @@ FINE_BLOCK: Final = 64
 
 def num_bytes_of(wire: str, num_elements: int) -> int:
     """Return the size of a vector on the wire. Any format other than int8 counts as float32."""
-    return Rounded(num_elements, 0).num_bytes if wire == "int8" else 4 * num_elements
+    return Int8Codec(num_elements, 0).num_bytes if wire == "int8" else 4 * num_elements
 
 
-class Rounded:
+class Int8Codec:
     """Blockwise int8 quantization with error feedback, for a chunk of a vector that is sent in every step.
 
     A payload holds the scale of each block, the float32 elements, and the int8 elements. The last block is padded with zeros.
@@ -50,8 +50,8 @@ class Rounded:
         values = torch.split(part[: self._num_rounded], NUM_BLOCKS * BLOCK)
         return zip(values, *(torch.split(each, NUM_BLOCKS) for each in blocks), strict=True)
 
-    def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
-        """Quantize `part`, and return the payload. With `reads_back`, also overwrite `part` with what the receivers will decode."""
+    def encode(self, part: Tensor, *, decodes_in_place: bool = False) -> Tensor:
+        """Quantize `part`, and return the payload. With `decodes_in_place`, also overwrite `part` with what the receivers will decode."""
         if self._error is None:
             self._error = torch.zeros(self._num_blocks, BLOCK)
         payload = torch.empty(self.num_bytes, dtype=torch.uint8)
@@ -61,7 +61,7 @@ class Rounded:
             wanted.view(-1)[: len(values)].add_(values)
             sent = INT8.encode_blocks(wanted, scales, numbers, scratch[: len(wanted)]).mul_(scales[:, None])
             wanted.sub_(sent)
-            if reads_back:
+            if decodes_in_place:
                 values.copy_(sent.view(-1)[: len(values)])
         if not are_valid(all_scales):  # an overflow in one vector must not reach the next ones
             self._error.zero_()
@@ -82,7 +82,7 @@ class Rounded:
         return part
 
 
-class FinelyRounded:
+class FactorInt8Codec:
     """Blockwise int8 quantization for PowerSGD factors.
 
     The blocks are small, because the columns of a factor differ in magnitude. There is no error feedback, because the basis changes in
@@ -103,15 +103,15 @@ class FinelyRounded:
             numbers.view(torch.int8).view(-1, FINE_BLOCK),
         )
 
-    def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
-        """Quantize `part`, and return the payload. With `reads_back`, also overwrite `part` with what the receivers will decode."""
+    def encode(self, part: Tensor, *, decodes_in_place: bool = False) -> Tensor:
+        """Quantize `part`, and return the payload. With `decodes_in_place`, also overwrite `part` with what the receivers will decode."""
         payload = torch.empty(self.num_bytes, dtype=torch.uint8)
         blocks = part[: self._num_rounded].view(-1, FINE_BLOCK)
         exact, scales, numbers = self._fields(payload)
         exact.copy_(part[self._num_rounded :])
         scales.copy_(blocks.abs().amax(1, keepdim=True).div_(126).clamp_(min=1e-37))  # 126, because this copy rounds
         numbers.copy_(blocks.div(scales.float()).round_())
-        if reads_back:
+        if decodes_in_place:
             self.decode(payload, part)
         return payload
 
@@ -123,15 +123,15 @@ class FinelyRounded:
         return part
 
 
-class Halved:
+class BFloat16Codec:
     """Sends a chunk as bfloat16, for models whose gradients have that dtype."""
 
     def __init__(self, size: int) -> None:
         self.num_bytes = 2 * size
 
-    def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
+    def encode(self, part: Tensor, *, decodes_in_place: bool = False) -> Tensor:
         payload = part.bfloat16()
-        if reads_back:
+        if decodes_in_place:
             part.copy_(payload)
         return payload.view(torch.uint8)
 

@@ -17,18 +17,18 @@ from typing import Final, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close, WireName, weighted_mean
-from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded, Halved, Rounded
+from grapevine.allreduce.decision import AllReducePlan, WireName, weighted_mean
+from grapevine.allreduce.rounding import FINE_BLOCK, BFloat16Codec, FactorInt8Codec, Int8Codec
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
 #: An exchange times out after EXCHANGE_SECONDS, plus its transfer time at SLOWEST_BYTES per second.
 EXCHANGE_SECONDS: Final = 60.0
 SLOWEST_BYTES: Final = 1_000_000
 #: Later exchanges with the same peers time out sooner. The expected wait is the longest of the last NUM_LAST all-reduces. An exchange may
-#: exceed it by the same time again, by `Close.grace`, or by the time of a TCP retransmission, whichever is longest.
+#: exceed it by the same time again, by `AllReducePlan.grace`, or by the time of a TCP retransmission, whichever is longest.
 NUM_LAST: Final = 10
 MIN_LATE_SECONDS: Final = 0.25
-#: How long stragglers have to receive a result, provided that this delays the next all-reduce by at most `Close.grace`.
+#: How long stragglers have to receive a result, provided that this delays the next all-reduce by at most `AllReducePlan.grace`.
 LATE_SECONDS: Final = 0.5
 #: The target size of a pipeline segment. Segments are larger if there would be more than MAX_SEGMENTS.
 SEGMENT_ELEMENTS: Final = 1 << 21
@@ -57,21 +57,21 @@ class _Segment:
     def __init__(self, span: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
         self.span = span
         self.parts = dict(zip(owners, _split(span, len(owners), wire), strict=True))
-        self.quantizers: dict[int, Halved | FinelyRounded | Rounded] = {}
+        self.quantizers: dict[int, BFloat16Codec | FactorInt8Codec | Int8Codec] = {}
         for owner, part in self.parts.items():
             size = part.stop - part.start
             num_exact = max(part.stop - max(exact_from, part.start), 0)
             if wire == "bf16":
-                self.quantizers[owner] = Halved(size)
+                self.quantizers[owner] = BFloat16Codec(size)
             elif wire == "factors":
-                self.quantizers[owner] = FinelyRounded(size, num_exact)
+                self.quantizers[owner] = FactorInt8Codec(size, num_exact)
             elif wire != "fp32":
-                self.quantizers[owner] = Rounded(size, num_exact)
+                self.quantizers[owner] = Int8Codec(size, num_exact)
 
-    def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
+    def encode(self, owner: int, vector: Tensor, *, decodes_in_place: bool = False) -> Tensor:
         """Return an owner's chunk of the vector in the wire format."""
         part = vector[self.parts[owner]]
-        return self.quantizers[owner].encode(part, reads_back=reads_back) if self.quantizers else part
+        return self.quantizers[owner].encode(part, decodes_in_place=decodes_in_place) if self.quantizers else part
 
     def payload_for(self, owner: int, part: Tensor) -> Tensor:
         """Return a receive buffer for an owner's chunk. With float32, this is the destination `part` itself."""
@@ -88,7 +88,7 @@ class _Exchanges(NamedTuple):
     payloads: Mapping[int, Tensor]
 
 
-class _Kind:
+class _VectorHistory:
     """The state that persists between all-reduces of the same vector: its codecs and its timing history.
 
     Attributes:
@@ -102,7 +102,7 @@ class _Kind:
         self._owners: list[int] = []
         self._segments: list[_Segment] = []
 
-    def segments(self, close: Close) -> list[_Segment]:
+    def segments(self, close: AllReducePlan) -> list[_Segment]:
         """Return the pipeline segments. A change of owners rebuilds them, which resets the error feedback."""
         if close.owners != self._owners:
             size, num_exact = close.size
@@ -111,7 +111,7 @@ class _Kind:
             self._segments = [_Segment(each, close.owners, size - num_exact, close.wire) for each in ranges]
         return self._segments
 
-    def limit(self, close: Close, slot: int) -> float:
+    def limit(self, close: AllReducePlan, slot: int) -> float:
         """Return this peer's timeout for an exchange, in seconds.
 
         A peer that only receives gets the full timeout: it has to wait for both phases, and it delays no other peer.
@@ -128,7 +128,7 @@ class _ExchangeFailed(Exception):
     """The exchange with the peer in `args[0]` failed."""
 
 
-class VectorSum:
+class VectorAllReduce:
     """Runs one peer's side of the all-reduce.
 
     Args:
@@ -143,9 +143,9 @@ class VectorSum:
         self._opened: list[tuple[ExchangeHandle, bool]] = []  # (exchange, whether it receives) of the last all-reduce
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
         self._ended_at = 0.0  # when the last all-reduce ended
-        self._histories: dict[object, _Kind] = {}
+        self._histories: dict[object, _VectorHistory] = {}
 
-    async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
+    async def all_reduce(self, close: AllReducePlan, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Compute the weighted mean of the peers' vectors.
 
         Args:
@@ -168,7 +168,7 @@ class VectorSum:
         """Hand the result buffer over to the caller, so that the next all-reduce does not overwrite it."""
         self._total = torch.zeros(0)
 
-    async def stream(self, close: Close, own: AwaitInput, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
+    async def stream(self, close: AllReducePlan, own: AwaitInput, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
         """All-reduce a vector that is still being written.
 
         Args:
@@ -216,7 +216,13 @@ class VectorSum:
         self._opened.clear()
 
     async def _run_pipeline(
-        self, close: Close, kind: _Kind, own: AwaitInput, on_mean: OnMean, total: Tensor, waits: list[float]
+        self,
+        close: AllReducePlan,
+        kind: _VectorHistory,
+        own: AwaitInput,
+        on_mean: OnMean,
+        total: Tensor,
+        waits: list[float],
     ) -> None:
         """Write the mean into `total`, and add the duration of each wait to `waits`."""
         slot = self._slot
@@ -266,19 +272,19 @@ class VectorSum:
                 on_mean(total, segment.span)
 
     def _reduce_chunk(
-        self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
+        self, close: AllReducePlan, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
     ) -> Tensor:
         """Reduce this peer's chunk of a segment into `total`, and return its payload for the all-gather."""
         slot = self._slot
         part = segment.parts[slot]
         vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
         weighted_mean({**vectors, slot: vector[part].float()}, {j: close.weights[j] for j in close.owners}, total[part])
-        return segment.encode(slot, total, reads_back=True)
+        return segment.encode(slot, total, decodes_in_place=True)
 
-    def _history_of(self, close: Close) -> _Kind:
+    def _history_of(self, close: AllReducePlan) -> _VectorHistory:
         if len(self._histories) > MAX_KINDS:
             self._histories.clear()
-        return self._histories.setdefault((close.kind, close.size, close.wire), _Kind())
+        return self._histories.setdefault((close.kind, close.size, close.wire), _VectorHistory())
 
     async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
         """Call a function, in a thread if `is_long`. The thread outlives a cancellation, so the next all-reduce waits for it."""
@@ -288,7 +294,7 @@ class VectorSum:
         return await asyncio.shield(self._working)
 
     def _exchange(
-        self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
+        self, close: AllReducePlan, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
     ) -> _Exchanges:
         """Start the sends and receives of one pipeline phase, and return the receives."""
         key = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase)

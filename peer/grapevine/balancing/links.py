@@ -7,7 +7,7 @@ from typing import Final
 #: A link is probed for vectors of at least this size: in bytes for the default engine, and in elements for loader sharding.
 MIN_PROBED: Final = 1 << 21
 #: Vectors with fewer elements are never quantized, because their transfer time is dominated by latency.
-MIN_ROUNDED: Final = 1 << 18
+MIN_QUANTIZED: Final = 1 << 18
 #: Larger vectors are quantized if sending them would otherwise take more than this fraction of a step.
 SENDING: Final = 0.1
 #: Shorter round trips are no larger than the other fixed costs of an exchange.

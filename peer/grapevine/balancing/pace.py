@@ -11,14 +11,14 @@ import numpy as np
 from numpy import median
 
 from grapevine.balancing.links import LATENCY, ROUND_TRIPS, is_latency_bound
-from grapevine.balancing.shards import Share
-from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
+from grapevine.balancing.shards import ShardAssignment
+from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
 
 #: The speedup is the median over at most this many steps. The median ignores the occasional step with an evaluation.
 MAX_STEPS: Final = 1000
 #: No speedup is reported from fewer steps.
 MIN_STEPS: Final = 3
-#: Slow peers are the bottleneck if `Share.lacking` is at least this, and the speedup is close to the peers' combined speed.
+#: Slow peers are the bottleneck if `ShardAssignment.lacking` is at least this, and the speedup is close to the peers' combined speed.
 SLOWER: Final = 0.5
 #: Communication is the bottleneck if it takes more than this fraction of a step.
 WAITING: Final = 0.2
@@ -29,8 +29,8 @@ MIN_WAITING: Final = 0.1
 SHORT_SECONDS: Final = 0.1
 #: Bandwidth can be the bottleneck only for gradients larger than this.
 LARGE_BYTES: Final = 1 << 20
-FOR_LARGE: Final = "--compress, a faster link or larger batches"
-FOR_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
+FIX_UNCOMPRESSED: Final = "--compress, a faster link or larger batches"
+FIX_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
 FLAT: Final = "a sample takes {:.1f} times as long in a shard as in a full batch; larger batches may help"
 WAITS: Final = "this peer spends {:.0%} of each step waiting for other peers and for communication"
 
@@ -53,7 +53,7 @@ class _Step(NamedTuple):
     growth: float
 
 
-class Pace:
+class SpeedupMeter:
     """Estimates the speedup over a single machine from the step times of this peer.
 
     Args:
@@ -73,7 +73,7 @@ class Pace:
         whole_seconds: This peer's measured compute times for full batches, scaled to the size of the first step.
     """
 
-    def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
+    def __init__(self, *, is_whole: bool = False, cure: str = FIX_UNCOMPRESSED, counts_samples: bool = False) -> None:
         self.cure = cure
         self._counts_samples = counts_samples
         self.num_steps = 0
@@ -82,13 +82,13 @@ class Pace:
         self.num_making_steps = 1
         self.num_missing = 0.0
         self.has_unequal_sites = False
-        self.is_undivided = False  # whether the batches turned out to be unshardable
+        self.is_unshardable = False  # whether the batches turned out to be unshardable
         self.is_whole = is_whole
         self.has_copied = False
         self._own_samples = 0.0
         self._total_samples = 0.0
         self._first_size = 0.0
-        self._share = Share()
+        self._share = ShardAssignment()
         self._full_batch_seconds = (
             0.0  # the extrapolated full-batch time of the last step in which this peer had samples
         )
@@ -104,7 +104,7 @@ class Pace:
         self._batches_alone = 0.0
         self._batches_own = 0.0
 
-    def use(self, share: Share) -> None:
+    def use(self, share: ShardAssignment) -> None:
         """Record a new shard assignment."""
         if share.num_machines != self.num_making_steps:
             # The speedup refers to the current set of peers. The last step stands in until they complete their first one.
@@ -192,7 +192,7 @@ class Pace:
         return float(median(np.minimum(whole, limit * growth) * speed / np.maximum(computing + waiting, 1e-9)))
 
     @property
-    def whole_gain(self) -> float:
+    def overall_speedup(self) -> float:
         """The speedup from the first step to the last, including evaluations, pauses and steps with an earlier set of peers."""
         seconds = self._last_at - self._first_at
         if self.is_whole or not self._steps or seconds <= 0:
@@ -207,7 +207,7 @@ class Pace:
         is_different = self.is_whole or self._counts_samples or self.has_unequal_sites or self.has_copied
         if is_different or self.num_machines == 1 or len(self._steps) < MIN_STEPS:
             return None
-        return (self.whole_gain - 1) * (self._last_at - self._first_at)
+        return (self.overall_speedup - 1) * (self._last_at - self._first_at)
 
     @property
     def has_shared(self) -> bool:
@@ -217,7 +217,7 @@ class Pace:
     def summary(self) -> Iterator[str]:
         """Yield the messages for the end of the training: the steps, any dropped samples, the speedup and the bottleneck."""
         seconds = self._last_at - self._first_at
-        steps = steps_sentence(self.num_steps, seconds, self.num_machines, self._own_samples, self._total_samples)
+        steps = steps_message(self.num_steps, seconds, self.num_machines, self._own_samples, self._total_samples)
         copied = "; it skipped other steps by copying another peer's model" if self.has_copied else ""
         yield steps + copied
         if self.num_missing:
@@ -226,11 +226,11 @@ class Pace:
                 f"{self.num_missing:.0f} samples ({missing:.1%}) were dropped because a peer was late, so the result differs from "
                 "that of one machine"
             )
-        yield from self._speedup_messages(self.whole_gain)
+        yield from self._speedup_messages(self.overall_speedup)
 
     def news(self) -> Iterator[str]:
         """Yield the speedup messages once after peers joined, as soon as the measurement is reliable."""
-        if self._is_report_pending and self._last_at - self._changed_at > NEWS_SECONDS:
+        if self._is_report_pending and self._last_at - self._changed_at > ADVICE_SECONDS:
             self._is_report_pending = False
             yield from self._speedup_messages(self.gain)
 
@@ -238,26 +238,26 @@ class Pace:
         # A site with little data mostly follows the other sites, so its speedup would be meaningless.
         if self.num_machines > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
             counts_samples = self.is_whole or self._counts_samples
-            yield from gain_sentences(gain, self.num_machines, self.reason(), counts_samples=counts_samples)
+            yield from speedup_messages(gain, self.num_machines, self.reason(), counts_samples=counts_samples)
 
     def reason(self) -> str:
         """Return a message with the bottleneck, or an empty string if the speedup is good."""
         return self.limit()[1]
 
     def limit(self) -> tuple[str, str]:
-        """Return the bottleneck's key in `script_status.LIMITS` and its message, or two empty strings if there is none."""
+        """Return the bottleneck's key in `script_status.BOTTLENECKS` and its message, or two empty strings if there is none."""
         if self.num_machines == 1 or not self._steps or not is_poor(self.gain, self.num_machines):
             return "", ""
         if self.has_unequal_sites:
             return "slower", "the sites have different amounts of data, and the largest one sets the pace"
         if any(self._share.link_seconds):
-            return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self.cure)
-        if self.is_undivided:
+            return "gradients", slow_link_message(min(filter(None, self._share.link_seconds)), self.cure)
+        if self.is_unshardable:
             return "whole", "the batches can't be sharded, so every peer computes full batches"
         if self.num_gone:
             return "late", f"{self.num_gone} of the peers left"
         possible = self.num_machines - self._share.lacking
-        if self._share.lacking >= SLOWER and self.gain >= GOOD * possible:
+        if self._share.lacking >= SLOWER and self.gain >= GOOD_EFFICIENCY * possible:
             return (
                 "slower",
                 f"some peers are slower: the combined throughput is only {possible:.1f} times that of the fastest peer",
@@ -297,11 +297,11 @@ class Pace:
         return self.num_making_steps < self.num_machines and is_latency_bound(computing, self.round_trip)
 
 
-def cure_for(ratio: float) -> str:
+def slow_link_fix(ratio: float) -> str:
     """Return the fix to suggest for a slow link. `ratio` is the compression ratio, or 0 without `--compress`."""
-    return FOR_COMPRESSED if ratio else FOR_LARGE
+    return FIX_COMPRESSED if ratio else FIX_UNCOMPRESSED
 
 
-def too_slow(link_seconds: float, cure: str) -> str:
+def slow_link_message(link_seconds: float, cure: str) -> str:
     """Return the message for a peer that is idle because its link needs `link_seconds` to transfer the gradients."""
     return f"a link needs {link_seconds:.1f} s to transfer the gradients, which is longer than a step; use {cure}"

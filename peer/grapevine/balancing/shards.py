@@ -4,7 +4,7 @@ A peer gets no shard if it would need longer for a single sample than the other 
 
 On a GPU, each new shard size costs time: cuDNN tunes its kernels for it, and `torch.compile` may recompile. Tensor cores also prefer
 multiples of 8. Shard sizes are therefore multiples of the largest power of two that barely slows the step, which makes the same sizes
-recur. In addition, `Divisions` prefers sizes that were used before, and accepts new ones only if an imbalance persists.
+recur. In addition, `ShardBalancer` prefers sizes that were used before, and accepts new ones only if an imbalance persists.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import Final, Generic, NamedTuple, TypeVar
 MULTIPLE: Final = 8
 ROUNDING_COST: Final = 0.04
 #: This many earlier splits are remembered. A new one is accepted once imbalance has cost this fraction of a step per usable one.
-MAX_DIVISIONS: Final = 8
-NEW_DIVISION_STEPS: Final = 0.75
+MAX_SPLITS: Final = 8
+NEW_SPLIT_STEPS: Final = 0.75
 
 T = TypeVar("T")
 
 
-class Part(NamedTuple):
+class ShardRange(NamedTuple):
     """One peer's shard of each batch, as a range from `start` to `stop` in fractions of the batch.
 
     The ranges of all peers are adjacent and cover 0 to 1, so each sample is used exactly once.
@@ -46,12 +46,12 @@ class Part(NamedTuple):
 
 
 #: The shard of a peer that computes full batches.
-WHOLE = Part()
+WHOLE = ShardRange()
 #: The shard of a peer that computes no samples.
-EMPTY = Part(0.0, 0.0)
+EMPTY = ShardRange(0.0, 0.0)
 
 
-class Share(NamedTuple):
+class ShardAssignment(NamedTuple):
     """One peer's view of the leader's plan.
 
     Attributes:
@@ -63,7 +63,7 @@ class Share(NamedTuple):
         lacking: The sum of 1 - speed over all measured peers. It is 0 if they are equally fast.
     """
 
-    part: Part = WHOLE
+    part: ShardRange = WHOLE
     delay: int = 0
     speed: float = 1.0
     num_machines: int = 1
@@ -72,9 +72,9 @@ class Share(NamedTuple):
     round_trip: float = 0.0  # seconds to the farthest peer and back; only set with gossip
 
 
-def divide(
+def assign_shards(
     speeds: Mapping[int, float], batch_size: int = 0, min_samples: int = 1, to_measure: Iterable[int] = ()
-) -> dict[int, Part]:
+) -> dict[int, ShardRange]:
     """Return a shard for each peer such that the last peer finishes as early as possible, within `ROUNDING_COST`.
 
     Args:
@@ -94,7 +94,7 @@ def divide(
     total = sum(sizes.values())
     stops = [stop / total for stop in accumulate(sizes.values())]
     stops[-1] = 1.0  # the division may round
-    return {peer: Part(start, stop) for peer, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
+    return {peer: ShardRange(start, stop) for peer, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
 
 
 def _round_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
@@ -152,7 +152,7 @@ def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, in
     return counts
 
 
-class Divisions(Generic[T]):
+class ShardBalancer(Generic[T]):
     """Decides when to rebalance the split of a batch among the peers, with hysteresis because new shard sizes are expensive.
 
     Args:
@@ -161,7 +161,7 @@ class Divisions(Generic[T]):
 
     def __init__(self, tolerance: float) -> None:
         self._tolerance = tolerance
-        self._earlier: deque[T] = deque(maxlen=MAX_DIVISIONS)
+        self._earlier: deque[T] = deque(maxlen=MAX_SPLITS)
         self._lost = 0.0  # the time lost since the split was last within the tolerance, in steps
 
     def choose(self, current: T, best: T, excess: Callable[[T], float]) -> T:
@@ -180,7 +180,7 @@ class Divisions(Generic[T]):
         usable = [each for each in self._earlier if excess(each) < math.inf]
         chosen = min(usable, key=excess, default=current)
         if excess(chosen) > self._tolerance:
-            if self._lost < NEW_DIVISION_STEPS * max(len(usable), 1):
+            if self._lost < NEW_SPLIT_STEPS * max(len(usable), 1):
                 return current
             chosen = best
         self._lost = 0.0
@@ -191,7 +191,7 @@ class Divisions(Generic[T]):
         return chosen
 
 
-class PartSchedule:
+class ShardSchedule:
     """Tracks this peer's current shard and its scheduled changes, which take effect at step boundaries.
 
     Attributes:
@@ -203,15 +203,15 @@ class PartSchedule:
         self.part = WHOLE
         self.num_late = 0
         self._is_left_out = False  # in the current step
-        self._next: deque[tuple[int, Part]] = deque()
+        self._next: deque[tuple[int, ShardRange]] = deque()
 
-    def add(self, part: Part, first: int) -> None:
+    def add(self, part: ShardRange, first: int) -> None:
         """Schedule a shard from training batch number `first` on, replacing what was scheduled for these batches."""
         while self._next and self._next[-1][0] >= first:
             self._next.pop()
         self._next.append((first, part))
 
-    def next_part(self, number: int, length: int, is_first_of_step: bool) -> Part | None:
+    def next_part(self, number: int, length: int, is_first_of_step: bool) -> ShardRange | None:
         """Return the shard of the training batch with this number and length, or None if the batch is too small to shard."""
         while is_first_of_step and self._next and self._next[0][0] <= number:
             self.part = self._next.popleft()[1]

@@ -10,12 +10,12 @@ from multiprocessing.connection import Client, Connection
 from typing import Final, TypeAlias
 
 from grapevine.channel.gossip import GossipMessage
-from grapevine.channel.gradient_worker import Compute, Computed
+from grapevine.channel.gradient_worker import ComputeGradient, GradientComputed
 from grapevine.channel.messages import CommonMessage
 from grapevine.channel.shared_batches import BatchMessage
 from grapevine.wire.encoding import Encoding
 
-Message: TypeAlias = CommonMessage | BatchMessage | GossipMessage | Compute | Computed
+Message: TypeAlias = CommonMessage | BatchMessage | GossipMessage | ComputeGradient | GradientComputed
 ENCODING: Final = Encoding[Message](Message)
 
 
@@ -32,11 +32,11 @@ def receive(connection: Connection) -> Message:
 def open_connection(address: tuple[str, int], key: bytes) -> Connection:
     """Connect to the daemon of this loop."""
     connection = Client(address, "AF_INET", authkey=key)
-    send_at_once(connection)
+    set_no_delay(connection)
     return connection
 
 
-def send_at_once(connection: Connection) -> None:
+def set_no_delay(connection: Connection) -> None:
     """Make the connection blocking and set TCP_NODELAY, so that Nagle's algorithm does not delay the end of a message."""
     sock = socket.socket(fileno=connection.fileno())
     try:

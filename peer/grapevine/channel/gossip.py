@@ -8,16 +8,16 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple, TypeAlias
 
-from grapevine.allreduce.contribution import Shapes, Sum
-from grapevine.balancing.shards import Share
+from grapevine.allreduce.contribution import AllReduceResult, Shapes
+from grapevine.balancing.shards import ShardAssignment
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
 
-#: The value of `Mixed.position` if the cluster already finished the training phase that the loop is in.
+#: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
 
 
-class Weight(NamedTuple):
+class FrozenWeight(NamedTuple):
     """Identifies a frozen weight, which is not in the model vector. `name` includes its shape and dtype."""
 
     name: str
@@ -25,11 +25,11 @@ class Weight(NamedTuple):
     num_bytes: int
 
 
-class Frozen(NamedTuple):
+class FrozenWeightsFile(NamedTuple):
     """Transfers frozen weights between the daemon and the loop.
 
     Attributes:
-        numbers: Their indices in `Model.frozen`.
+        numbers: Their indices in `PhaseModel.frozen`.
         path: The file with the weights; empty if the daemon requests them.
         peer: The peer that they come from.
     """
@@ -39,7 +39,7 @@ class Frozen(NamedTuple):
     peer: int = 0
 
 
-class Ended(NamedTuple):
+class LoopEnded(NamedTuple):
     """From the loop, before `Finish`: it ended its training phase with the average of all models.
 
     Attributes:
@@ -53,7 +53,7 @@ class Ended(NamedTuple):
     untrained: int = 0
 
 
-class Model(NamedTuple):
+class PhaseModel(NamedTuple):
     """From the loop: it begins a training phase with this model, and waits for `Joined`.
 
     Attributes:
@@ -74,7 +74,7 @@ class Model(NamedTuple):
     num_params: int
     fingerprint: str
     names: str
-    frozen: tuple[Weight, ...] = ()
+    frozen: tuple[FrozenWeight, ...] = ()
     private: int = 0
     gradient_path: str = ""
     shapes: Shapes = ()
@@ -94,7 +94,7 @@ class MixGradient(NamedTuple):
     """From the loop: mix the gradient in shared memory with those of the neighbours. The daemon replies with the same message.
 
     Attributes:
-        opened: The round id from the last `Mixed`.
+        opened: The round id from the last `MixedModel`.
         samples: The number of samples behind the gradient.
         is_first: Whether it is the first gradient of a step.
     """
@@ -104,7 +104,7 @@ class MixGradient(NamedTuple):
     is_first: bool
 
 
-class Offer(NamedTuple):
+class GradientReady(NamedTuple):
     """From the loop: a gradient is in shared memory, and the loop waits for its all-reduce.
 
     Attributes:
@@ -132,7 +132,7 @@ class Offer(NamedTuple):
     should_freeze: bool = False
 
 
-class Gain(NamedTuple):
+class SpeedupReport(NamedTuple):
     """The speedup that the loop measured.
 
     Attributes:
@@ -146,12 +146,12 @@ class Gain(NamedTuple):
     reason: str = ""
 
 
-class Moved(NamedTuple):
-    """From the loop: its progress since the last report. It then waits for `Mixed`.
+class StepsReport(NamedTuple):
+    """From the loop: its progress since the last report. It then waits for `MixedModel`.
 
     Attributes:
         steps: The total number of steps that it took or skipped.
-        opened: The round id from the last `Mixed`.
+        opened: The round id from the last `MixedModel`.
         has_moved: Whether it wrote its updated model to the vector.
         is_full: Whether it takes no more steps with this model.
         leaves: Whether it left its training loop, and needs the average of all models.
@@ -182,15 +182,15 @@ class Moved(NamedTuple):
     loss: float = math.nan
     batch_size: int = 0
     min_samples: int = 1
-    gain: Gain = Gain()
+    gain: SpeedupReport = SpeedupReport()
     num_stepped: int = 0
     rates: tuple[float, ...] = ()
-    offer: Offer | None = None
+    offer: GradientReady | None = None
     keeps_training: bool = False
     step_seconds: float = 0.0
 
 
-class Averaged(NamedTuple):
+class MeanReport(NamedTuple):
     """Describes the last average of all models.
 
     Attributes:
@@ -208,8 +208,8 @@ class Averaged(NamedTuple):
     missing: tuple[Absence, ...] = ()
 
 
-class Mixed(NamedTuple):
-    """The daemon's reply to `Moved`: the model and the shard with which the loop continues.
+class MixedModel(NamedTuple):
+    """The daemon's reply to `StepsReport`: the model and the shard with which the loop continues.
 
     Attributes:
         opened: Identifies the round that the loop's model belongs to.
@@ -226,7 +226,7 @@ class Mixed(NamedTuple):
         rates: For sites: each optimizer's highest learning rate among the largest other sites; empty while this site's own schedule
             applies.
         work: For sites: this site's fraction of the total work.
-        sum: With gradient all-reduce: the reply to an `Offer`.
+        sum: With gradient all-reduce: the reply to an `GradientReady`.
         applied: With gradient all-reduce: the last all-reduce that the new model includes.
         moments: With gradient all-reduce: the path of the common optimizer state after `applied`.
         has_drifted: Whether this peer ever had to copy a state because its weights diverged.
@@ -235,26 +235,36 @@ class Mixed(NamedTuple):
 
     opened: int = 0
     has_model: bool = False
-    share: Share = Share()
+    share: ShardAssignment = ShardAssignment()
     position: int = 0
     is_over: bool = False
     state: str = ""
     state_steps: int = 0
-    averaged: Averaged = Averaged()
+    averaged: MeanReport = MeanReport()
     num_stepped: int = 0
     began_at: float = 0.0
     last: int | None = None
     rates: tuple[float, ...] = ()
     work: float = 1.0
-    sum: Sum | None = None
+    sum: AllReduceResult | None = None
     applied: SumKey | None = None
     moments: str = ""
     has_drifted: bool = False
     frozen_at: int = 0
 
 
-class Opened(NamedTuple):
+class ReportRequest(NamedTuple):
     """From the daemon: send a report after the current step, for instance because a round began."""
 
 
-GossipMessage: TypeAlias = Frozen | Ended | Model | Lengths | SitePlan | MixGradient | Moved | Mixed | Opened
+GossipMessage: TypeAlias = (
+    FrozenWeightsFile
+    | LoopEnded
+    | PhaseModel
+    | Lengths
+    | SitePlan
+    | MixGradient
+    | StepsReport
+    | MixedModel
+    | ReportRequest
+)

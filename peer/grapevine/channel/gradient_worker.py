@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class Compute(NamedTuple):
+class ComputeGradient(NamedTuple):
     """From the daemon: compute the gradient of a micro-batch.
 
     Attributes:
@@ -21,7 +21,7 @@ class Compute(NamedTuple):
     is_loaded: bool = False
 
 
-class Computed(NamedTuple):
+class GradientComputed(NamedTuple):
     """From the worker: the gradient is in the shared vector.
 
     Attributes:

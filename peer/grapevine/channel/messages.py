@@ -6,22 +6,22 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.wire.encoding import Amount
 
-#: A script adds this offset to `Enter.number` for a connection that carries no messages, and only shows that the daemon is alive.
-FOR_LIFE: Final = 2000
+#: A script adds this offset to `RegisterLoop.number` for a connection that carries no messages, and only shows that the daemon is alive.
+LIVENESS_OFFSET: Final = 2000
 #: The same offset for the default engine's connection (grapevine/protocols/shared_calls).
-FOR_CALLS: Final = 1000
+DEFAULT_ENGINE_OFFSET: Final = 1000
 
 
 # from the loop
 
 
-class Enter(NamedTuple):
+class RegisterLoop(NamedTuple):
     """The first message on a connection. `number` is the loop's index among this daemon's loops, like a local rank."""
 
     number: int
 
 
-class Saved(NamedTuple):
+class StateWritten(NamedTuple):
     """The loop wrote its training state to a file for another peer.
 
     Attributes:
@@ -39,7 +39,7 @@ class Exported(NamedTuple):
     path: str
 
 
-class Advanced(NamedTuple):
+class ProgressReport(NamedTuple):
     """Reports the loop's device and progress.
 
     Attributes:
@@ -54,7 +54,7 @@ class Advanced(NamedTuple):
 
 
 class Finish(NamedTuple):
-    """The loop ended normally. The daemon replies with `Save` while other peers need the final state, and then with `Left`."""
+    """The loop ended normally. The daemon replies with `SaveState` while other peers need the final state, and then with `LeftCluster`."""
 
 
 class Interrupt(NamedTuple):
@@ -89,27 +89,27 @@ class Joined(NamedTuple):
     entry: str = ""
 
 
-class Others(NamedTuple):
+class PeerCountChanged(NamedTuple):
     """The number of other peers changed. `departure` is the reason for a decrease, if known."""
 
     num_others: int
     departure: Literal["", "ended", "lost"] = ""
 
 
-class Save(NamedTuple):
-    """Another peer needs the final state of the loop. The loop replies with `Saved`."""
+class SaveState(NamedTuple):
+    """Another peer needs the final state of the loop. The loop replies with `StateWritten`."""
 
 
 class Export(NamedTuple):
     """`grapevine export` needs the loop's weights, as soon as they are up to date."""
 
 
-class Left(NamedTuple):
+class LeftCluster(NamedTuple):
     """The reply to `Finish`: the loop may exit.
 
     Attributes:
         difference: With gossip, why the final models differ, or "".
-        goes_on: With gossip, whether the daemon waits for the `Model` of the next training phase.
+        goes_on: With gossip, whether the daemon waits for the `PhaseModel` of the next training phase.
     """
 
     difference: str = ""
@@ -131,5 +131,16 @@ class DaemonFailed(NamedTuple):
 
 
 CommonMessage: TypeAlias = (
-    Enter | Saved | Exported | Advanced | Finish | Interrupt | Joined | Others | Save | Export | Left | DaemonFailed
+    RegisterLoop
+    | StateWritten
+    | Exported
+    | ProgressReport
+    | Finish
+    | Interrupt
+    | Joined
+    | PeerCountChanged
+    | SaveState
+    | Export
+    | LeftCluster
+    | DaemonFailed
 )

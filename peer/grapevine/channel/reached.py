@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 ENDED_WITHOUT: Final = "the run ended without"
 
 
-class Reached(NamedTuple):
+class ReachedStep(NamedTuple):
     """A script's progress, as its launcher sees it.
 
     Attributes:
@@ -33,7 +33,7 @@ class Reached(NamedTuple):
             os.replace(folder / "reached.new", folder / "reached")
 
     @classmethod
-    def load(cls, folder: Path) -> Reached:
+    def load(cls, folder: Path) -> ReachedStep:
         """Read the file, or return the defaults if it is missing or invalid."""
         with contextlib.suppress(OSError, ValueError):
             return cls(*json.loads((folder / "reached").read_text()))

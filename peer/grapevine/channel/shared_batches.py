@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from grapevine.allreduce.contribution import Contribution, Sum
-from grapevine.balancing.shards import Share
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
+from grapevine.balancing.shards import ShardAssignment
 
 # from the loop
 
@@ -26,15 +26,15 @@ class Ready(NamedTuple):
     num_elements: int = 0
 
 
-class Memory(NamedTuple):
-    """The loop created a file for a shared vector. `Step` refers to that vector by `number`."""
+class SharedVectorFile(NamedTuple):
+    """The loop created a file for a shared vector. `StepGradient` refers to that vector by `number`."""
 
     number: int
     path: str
     num_elements: int
 
 
-class Alone(NamedTuple):
+class StepsAlone(NamedTuple):
     """The steps that a loop took without its daemon since its last message."""
 
     num_steps: int = 0
@@ -42,7 +42,7 @@ class Alone(NamedTuple):
     seconds: float = 0.0
 
 
-class Step(NamedTuple):
+class StepGradient(NamedTuple):
     """The loop computed the gradient of its shard, and waits for the all-reduce.
 
     Attributes:
@@ -61,18 +61,18 @@ class Step(NamedTuple):
     seconds: float
     samples: float
     num_ahead: int
-    alone: Alone = Alone()
+    alone: StepsAlone = StepsAlone()
     loss: float | None = None
     scratch: int | None = None
 
 
-class Project(NamedTuple):
+class ProjectGradient(NamedTuple):
     """With `--compress`, the daemon's request for the second PowerSGD factor. The loop replies with the same message."""
 
     number: int
 
 
-class Skipping(NamedTuple):
+class StillSkipping(NamedTuple):
     """The loop is still skipping the steps that its loaded state includes. If training is over, the daemon replies `StopSkipping`."""
 
 
@@ -105,11 +105,11 @@ class Start(NamedTuple):
         saves: Whether it must first send its state (`Saved`).
     """
 
-    share: Share
+    share: ShardAssignment
     saves: bool
 
 
-class Summed(NamedTuple):
+class GradientReduced(NamedTuple):
     """The all-reduce is complete, and the shared vector holds the gradient of the full batch.
 
     Attributes:
@@ -118,17 +118,17 @@ class Summed(NamedTuple):
         num_behind: How many steps the loop is behind.
         saves: Whether it must send its state (`Saved`) after this step.
         alone_seconds: How long it may continue without the daemon, because no other peer takes part.
-        has_rounded: Whether any vector was quantized to int8 so far.
+        has_quantized: Whether any vector was quantized to int8 so far.
         round_trip: The round-trip time to the farthest peer, in seconds; 0 if unknown.
         needs_checkpoint: Whether the loop must send a `CheckpointState` after this step.
     """
 
-    sum: Sum
-    share: Share | None
+    sum: AllReduceResult
+    share: ShardAssignment | None
     num_behind: int
     saves: bool
     alone_seconds: float = 0.0
-    has_rounded: bool = False
+    has_quantized: bool = False
     round_trip: float = 0.0
     needs_checkpoint: bool = False
 
@@ -144,16 +144,16 @@ class Restore(NamedTuple):
     """
 
     path: str
-    share: Share
+    share: ShardAssignment
     is_final: bool = False
     is_checkpoint: bool = False
 
 
 class StopSkipping(NamedTuple):
-    """The other peers have completed the training. The loop gets the final state in reply to its next `Step`."""
+    """The other peers have completed the training. The loop gets the final state in reply to its next `StepGradient`."""
 
 
-class Resting(NamedTuple):
+class PeerIdle(NamedTuple):
     """This peer is idle, because steps are faster without it.
 
     Attributes:
@@ -171,15 +171,15 @@ class TrainingEnded(NamedTuple):
 
 BatchMessage: TypeAlias = (
     Ready
-    | Memory
-    | Step
-    | Project
+    | SharedVectorFile
+    | StepGradient
+    | ProjectGradient
     | Start
-    | Summed
+    | GradientReduced
     | Restore
-    | Resting
+    | PeerIdle
     | TrainingEnded
-    | Skipping
+    | StillSkipping
     | StopSkipping
     | CheckpointState
 )

@@ -9,30 +9,32 @@ import json
 from typing import Any, Final
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Entry, Fact
+from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue
 from grapevine.wire.encoding import valid
 
 _ENTRY: Final = 0
 _FACT: Final = 10
 
 
-def decode_legacy(data: bytes) -> Entry | Fact:
+def decode_legacy(data: bytes) -> LogEntry | SharedValue:
     """Return one message of a stored log. Raises ValueError if the bytes are invalid."""
     end = 8 + int.from_bytes(data[4:8], "little")
     try:
         number, fields = json.loads(data[8:end])
         if number == _FACT:
             key, is_decided, _ = fields
-            return Fact(key=_number(key), is_decided=valid(is_decided, type(is_decided) is bool), data=data[end:])
+            return SharedValue(
+                key=_number(key), is_decided=valid(is_decided, type(is_decided) is bool), data=data[end:]
+            )
         return _entry(valid(fields, number == _ENTRY), data[end:])
     except (TypeError, AttributeError, OverflowError, RecursionError):
         raise ValueError("invalid message") from None
 
 
-def _entry(fields: Any, data: bytes) -> Entry:
+def _entry(fields: Any, data: bytes) -> LogEntry:
     position, name, fingerprint, division, sources, is_sum, seconds, gap, _ = fields
     valid(fields, position and division.keys() == sources.keys() and all(rows > 0 for rows in division.values()))
-    return Entry(
+    return LogEntry(
         position=tuple(map(_number, position)),
         name=valid(name, type(name) is str),
         fingerprint=None if fingerprint is None else _fingerprint(*fingerprint),

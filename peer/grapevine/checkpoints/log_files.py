@@ -20,8 +20,8 @@ from typing import Final
 
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.checkpoints.script_checkpoints import Header, LogPart
-from grapevine.protocols.shared_calls.messages import Fact
-from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, PERMANENT, WINDOW_BYTES, Record
+from grapevine.protocols.shared_calls.messages import SharedValue
+from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, PERMANENT, WINDOW_BYTES, LogRecord
 
 #: The sizes of the key and of the entry, then `seconds`, `gap` and `tier` of the record.
 HEAD: Final = struct.Struct("<IIddB")
@@ -29,7 +29,7 @@ HEAD: Final = struct.Struct("<IIddB")
 FILE_BYTES: Final = 1 << 26
 
 
-def read_records(folder: Path, parts: Sequence[LogPart]) -> Iterator[Record]:
+def read_records(folder: Path, parts: Sequence[LogPart]) -> Iterator[LogRecord]:
     """Yield the log of a checkpoint that `read_newest` has verified. Raises OSError."""
     large = {tier: _read_tier(folder, parts, tier) for tier in {part.tier for part in parts} - {PERMANENT}}
     upcoming = {tier: next(records, None) for tier, records in large.items()}
@@ -41,14 +41,14 @@ def read_records(folder: Path, parts: Sequence[LogPart]) -> Iterator[Record]:
             yield record
 
 
-def _read_tier(folder: Path, parts: Sequence[LogPart], tier: int) -> Iterator[Record]:
+def _read_tier(folder: Path, parts: Sequence[LogPart], tier: int) -> Iterator[LogRecord]:
     for part in (each for each in parts if each.tier == tier):
         try:
             with (folder / part.name).open("rb") as file:
                 left = part.size
                 while left > 0:
                     key_size, size, seconds, gap, own_tier = HEAD.unpack(file.read(HEAD.size))
-                    yield Record(file.read(key_size), seconds, gap, own_tier, file.read(size))
+                    yield LogRecord(file.read(key_size), seconds, gap, own_tier, file.read(size))
                     left -= HEAD.size + key_size + size
         except OSError:
             if tier == PERMANENT or (folder / part.name).exists():  # a host that still trains deletes old large values
@@ -72,7 +72,7 @@ class LogWriter:
             return False
 
     def write(
-        self, header: Header, batches: Iterable[Sequence[Record]], facts: Iterable[Fact], state: memoryview
+        self, header: Header, batches: Iterable[Sequence[LogRecord]], facts: Iterable[SharedValue], state: memoryview
     ) -> Header:
         """Write a checkpoint whose log consists of `header.parts` and these batches, and return its header.
 
@@ -120,7 +120,7 @@ class LogWriter:
                     (self._folder / name).unlink(missing_ok=True)
 
 
-def _pack(records: Iterable[Record]) -> dict[int, bytearray]:
+def _pack(records: Iterable[LogRecord]) -> dict[int, bytearray]:
     """Return the bytes for the file of each tier. The state of the checkpoint replaces the gradients."""
     packed: dict[int, bytearray] = defaultdict(bytearray)
     for key, seconds, gap, tier, brief, full in records:

@@ -28,9 +28,9 @@ from grapevine.checkpoints.rotation import Rotation
 from grapevine.system.exit_codes import ConfigError
 
 if TYPE_CHECKING:
-    from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
+    from grapevine.protocols.shared_calls.messages import LogEntry, Position, SharedValue
 
-#: Increase it with any change of the header, of `Entry` or `Fact`, of the names and data of entries, or of the state.
+#: Increase it with any change of the header, of `LogEntry` or `SharedValue`, of the names and data of entries, or of the state.
 #: Format 1 lacks the entries of reads, and the variables in the state. In formats 1 and 2, the messages are JSON and include the whole
 #: log. Since format 3, they are only the facts.
 FORMAT: Final = 3
@@ -93,14 +93,14 @@ class Checkpoint(NamedTuple):
     log: memoryview
     state: memoryview
 
-    def messages(self) -> Iterator[Entry | Fact]:
+    def messages(self) -> Iterator[LogEntry | SharedValue]:
         """Yield the messages in the file itself. Raises ValueError."""
         from grapevine.checkpoints.legacy_log import decode_legacy
-        from grapevine.protocols.shared_calls.messages import Entry, Fact, decode, split
+        from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue, decode, split
 
         for encoded in split(bytes(self.log)):
             message = decode(encoded) if self.header.format >= 3 else decode_legacy(encoded)
-            if isinstance(message, Entry | Fact):
+            if isinstance(message, LogEntry | SharedValue):
                 yield message
 
 
@@ -266,7 +266,7 @@ def _delete_unused(folder: Path, header: Header, released: set[str]) -> set[str]
     return {name for name, tier in needed.items() if tier}
 
 
-def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None, state: memoryview) -> Path:
+def write(folder: Path, header: Header, messages: Iterable[LogEntry | SharedValue] | None, state: memoryview) -> Path:
     """Write a checkpoint, and delete old ones.
 
     Raises OSError; the older files stay then.

@@ -18,7 +18,7 @@ class ScriptOptimizer:
     Attributes:
         state: The packed state of the optimizers after `steps` steps, or None.
         began_at: When the run has begun.
-        reached: `steps` and `num_stepped` of the last `Moved` in a closed round.
+        reached: `steps` and `num_stepped` of the last `StepsReport` in a closed round.
         format: 3 counts the steps of the largest site. 1 counts all steps of each script, and such a run stays in this format. Format 2
             counted those of the smallest site. It becomes format 3, which keeps the number of these steps in `former_steps`.
     """

@@ -1,4 +1,5 @@
-"""Runs the rounds of a real peer. It executes the actions of the `Host` (protocols/gossip/host.py) with the trainer and the transport.
+"""Runs the rounds of a real peer.
+It executes the actions of the `RoundInterpreter` (protocols/gossip/host.py) with the trainer and the transport.
 
 The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond.
 """
@@ -40,8 +41,8 @@ from grapevine.protocols.gossip.host import (
     CatchUp,
     CloseBatch,
     FinishChunk,
-    Host,
     OpenBatch,
+    RoundInterpreter,
     RoundSettings,
     Stopped,
     Superseded,
@@ -82,7 +83,7 @@ class BatchSharing(Protocol):
 
     def part(self, num_samples: int) -> slice: ...
 
-    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows: ...
+    async def all_reduce(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows: ...
 
 
 class RoundRunner:
@@ -105,7 +106,7 @@ class RoundRunner:
     ) -> None:
         algorithm, state = parts.algorithm, parts.algorithm.state
         self.carrier = LinkCarrier(control, self._on_exchange_changed)
-        self.host = Host(algorithm, parts.schedule, control.coordination, self, self.carrier, settings)
+        self.host = RoundInterpreter(algorithm, parts.schedule, control.coordination, self, self.carrier, settings)
         self.totals = Totals(parts.trainer.quota_chunks)
         self.exchanges = self.carrier.totals
         self.exchanges.waited = self.host.waited
@@ -200,7 +201,7 @@ class RoundRunner:
         host.begin()
         try:
             while not isinstance(action := host.resume(time.monotonic(), result), RoundReport):
-                result = await self._carry_out(action)
+                result = await self._run_forward(action)
         except BaseException as error:
             host.cancel_round(error)
             if isinstance(error, Superseded):
@@ -251,7 +252,7 @@ class RoundRunner:
 
     # actions
 
-    async def _carry_out(self, action: Action) -> object:
+    async def _run_forward(self, action: Action) -> object:
         """Execute an action of the host, and return its result."""
         control, trainer, round = self._control, self._trainer, self._control.round
         match action:
@@ -285,7 +286,7 @@ class RoundRunner:
             case AddUp():
                 assert self.task_steps is not None
                 assert self.host.gradients is not None
-                return await self.task_steps.add_up(action, self.host.gradients, self.host.accumulating)
+                return await self.task_steps.all_reduce(action, self.host.gradients, self.host.accumulating)
         return None
 
     async def _advance(self, action: Advance) -> Effect | Update:

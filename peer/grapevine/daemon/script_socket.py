@@ -10,7 +10,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
-from grapevine.channel.connection import send_at_once
+from grapevine.channel.connection import set_no_delay
 
 M = TypeVar("M")
 
@@ -42,7 +42,7 @@ class ScriptSocket:
                 on_message(message)
 
         self._events.add_reader(self._connection.fileno(), read)
-        send_at_once(self._connection)  # uvloop has made it non-blocking, but a long message arrives in several parts
+        set_no_delay(self._connection)  # uvloop has made it non-blocking, but a long message arrives in several parts
 
     def write(self, data: bytes) -> None:
         if not self.is_closed:

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from typing import Final
 
-from grapevine.channel.messages import Advanced
+from grapevine.channel.messages import ProgressReport
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
 from grapevine.protocols.gossip.coordination import Status
@@ -56,10 +56,10 @@ class ScriptWatch:
     def __init__(self, control: ControlLinks) -> None:
         self._control = control
         self._host = socket.gethostname().partition(".")[0]
-        self._advanced = Advanced()
+        self._advanced = ProgressReport()
         self._time_left = TimeLeft()
 
-    def advance(self, advanced: Advanced) -> None:
+    def advance(self, advanced: ProgressReport) -> None:
         """Handle a report of the script. The speed of a fast-forward says nothing about the end."""
         self._advanced = advanced
         if not advanced.counter or self._state() == "fast_forwarding":

@@ -102,7 +102,7 @@ class TaskSteps:
         """Return which samples of the next batch this peer computes."""
         return self._steps.part(num_samples)
 
-    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows:
+    async def all_reduce(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows:
         """All-reduce the gradients of all peers for this step.
 
         Args:

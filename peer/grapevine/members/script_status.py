@@ -24,7 +24,7 @@ STATES: Final = {
 #: In these states, a script trains without the other peers and needs the user's attention.
 PROBLEMS: Final = ("cut_off", "differs", "left_out")
 #: The possible bottlenecks, each with its display label. grapevine/script/shared_calls/profile/advice.py has the suggested fixes.
-LIMITS: Final = {
+BOTTLENECKS: Final = {
     "loading": "data loading",
     "short": "short forward passes",
     "flat": "inefficient shards",
@@ -98,6 +98,6 @@ def representative(scripts: Iterable[tuple[float, ScriptStatus]]) -> ScriptStatu
     return None if best is None else best[1]
 
 
-def rows_computed_again(scripts: Iterable[ScriptStatus]) -> Counter[int]:
+def recomputed_samples(scripts: Iterable[ScriptStatus]) -> Counter[int]:
     """Return, for each peer, how many of its samples other peers had to recompute."""
     return sum((Counter(each.recomputed) for each in scripts), Counter[int]())

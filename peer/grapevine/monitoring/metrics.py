@@ -21,7 +21,7 @@ from grapevine.assembly.parts import in_effect
 from grapevine.members.absence import Absence
 from grapevine.members.links import ROUTES, LinkStatus
 from grapevine.members.records import State
-from grapevine.members.script_status import LIMITS, STATES, TIME_PARTS, ScriptStatus
+from grapevine.members.script_status import BOTTLENECKS, STATES, TIME_PARTS, ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
 from grapevine.monitoring.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.monitoring.report.totals import Exchanges, Totals
@@ -272,8 +272,8 @@ SECTIONS["Scripts"] = [
         "grapevine_script_gain_limit",
         "1 for the main bottleneck, 0 for the others. All are 0 if the speedup (grapevine_gain_ratio) is at least 75 % of the number of "
         "peers",
-        {"limit": ", ".join(f"{name} ({text})" for name, text in LIMITS.items())},
-        read=_of_script(lambda script: _chosen(script.limit, LIMITS)),
+        {"limit": ", ".join(f"{name} ({text})" for name, text in BOTTLENECKS.items())},
+        read=_of_script(lambda script: _chosen(script.limit, BOTTLENECKS)),
     ),
     Metric(
         "grapevine_script_seconds_total",

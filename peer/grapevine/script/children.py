@@ -26,7 +26,7 @@ from grapevine.channel.variables import DAEMON, INPUT, UNUSED
 from grapevine.script.cluster import Cluster
 from grapevine.script.file_access.redirection import is_path
 from grapevine.script.patching import Method, patched
-from grapevine.script.shared_calls.exchanges import Needless
+from grapevine.script.shared_calls.communicator import PeerNotNeeded
 from grapevine.system.own_process import command, print_notice
 
 #: These modules wait for the child that they start.
@@ -130,7 +130,7 @@ class Children:
             if process is self._borrower:
                 self.take_back()
                 if self.has_trained and not code and int(self._arguments[0]):
-                    raise Needless(0)
+                    raise PeerNotNeeded(0)
             return code
 
         return new

@@ -17,10 +17,10 @@ from typing import Final, TypeVar
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from grapevine.balancing.verdict import total_sentence
+from grapevine.balancing.summary import total_speedup_message
 from grapevine.channel.journal_place import JournalPlace
-from grapevine.channel.messages import FOR_CALLS, Interrupt
-from grapevine.channel.reached import Reached
+from grapevine.channel.messages import DEFAULT_ENGINE_OFFSET, Interrupt
+from grapevine.channel.reached import ReachedStep
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import ClusterRequest
@@ -41,14 +41,14 @@ from grapevine.script.randomness.site_random import private_randomness
 from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 from grapevine.script.shared_calls.clock import CommonClock
-from grapevine.script.shared_calls.exchanges import Exchanges, Needless
-from grapevine.script.shared_calls.hooks import Hooks
-from grapevine.script.shared_calls.loading.feed import Loaders
+from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
+from grapevine.script.shared_calls.hooks import TorchHooks
+from grapevine.script.shared_calls.loading.feed import LoaderHooks
 from grapevine.script.shared_calls.loading.host_batches import HostBatches
-from grapevine.script.shared_calls.loading.skipping import Skipping
-from grapevine.script.shared_calls.recovery.sources import Sources
+from grapevine.script.shared_calls.loading.skipping import BatchSkipper
+from grapevine.script.shared_calls.recovery.sources import SourceDigests
 from grapevine.script.shared_calls.recovery.state import trained_parameters
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.state.constants import forget_constants, record_constants
 from grapevine.script.state.generators import random_state, restore_random
@@ -60,12 +60,12 @@ from grapevine.training.devices import accelerators_of
 
 T = TypeVar("T")
 
-#: The key of the `Fact` with the random generators.
+#: The key of the `SharedValue` with the random generators.
 RANDOM: Final = 1 << 32
-#: The key of the `Fact` that identifies a run with checkpoints.
+#: The key of the `SharedValue` that identifies a run with checkpoints.
 RUN_ID: Final = 1 << 33
 #: The daemon's notices about other peers are polled at this interval.
-NEWS_SECONDS: Final = 0.2
+ADVICE_SECONDS: Final = 0.2
 #: How long a peer that has joined waits at most for the first status of another one.
 STATUS_SECONDS: Final = 2.0
 
@@ -175,19 +175,19 @@ class Cluster:
         self._request, self._number, self._optimizers = request, number, optimizers
         self._folder = folder
         self._daemon = DaemonConnection(connect(variable, number), variable)
-        self._connection = connect(variable, number + FOR_CALLS)
-        group = Group(folder, number, request.num_loops, trusts_network=request.trusts_network)
+        self._connection = connect(variable, number + DEFAULT_ENGINE_OFFSET)
+        group = HostGroup(folder, number, request.num_loops, trusts_network=request.trusts_network)
         network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusts_network else None
-        self._hooks = Hooks(self._connect, group, network)
+        self._hooks = TorchHooks(self._connect, group, network)
         self.clock = CommonClock(self._hooks, self._agree_on_time)
         self._has_met = False  # whether the first reading of the clock has waited for the other peers
-        self._exchanges: Exchanges | None = None
+        self._communicator: Communicator | None = None
         self._split: SplitLoop | GossipLoop | None = None
         self._files = StaleWeightGuard(
-            self._is_wrong, lambda: self._connect().fall_behind(), lambda: self._connect().position[0]
+            self._is_wrong, lambda: self._connect().start_fast_forward(), lambda: self._connect().position[0]
         )
         self._temporary = folder
-        self._sources = Sources(request.words) if request.words and not number else None
+        self._sources = SourceDigests(request.words) if request.words and not number else None
         self._patches, self._sharing = ExitStack(), ExitStack()
         self._builds_same_models = False  # on all peers, so that frozen weights need no copy
         self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
@@ -241,7 +241,7 @@ class Cluster:
         self._sharing.enter_context(self._hooks.active())
         self._sharing.enter_context(self.clock.active())
         host = None if request.reloads_data else HostBatches.open(self._folder, self._number, request.num_loops)
-        self._sharing.enter_context(Loaders(self._hooks.current_skipping, host).active())
+        self._sharing.enter_context(LoaderHooks(self._hooks.current_skipping, host).active())
         self._rewind_files(seed)
         if not self._number:
             self._patches.enter_context(self._files.active())
@@ -253,7 +253,7 @@ class Cluster:
             return
         self.close(is_complete=False)
         if self._number:
-            raise Needless(0)
+            raise PeerNotNeeded(0)
         unsaved = "" if self._request.checkpoint is None else " and without checkpoints"
         print_warning(f"Grapevine does not support the device {device.type}, so the script trains alone{unsaved}")
         self.is_alone, self._split = True, None
@@ -282,9 +282,11 @@ class Cluster:
     def _progress(self) -> ScriptProgress:
         if self._split is not None or not self._hooks.is_connected:
             return ScriptProgress(is_member=self._split is None)
-        exchanges, _, forward = self._hooks.parts
-        is_exact = exchanges.is_exact and forward.has_all_weights
-        return ScriptProgress(exchanges.position[0], is_exact, exchanges.link.is_open, exchanges.gain.steps)
+        communicator, _, forward = self._hooks.parts
+        is_exact = communicator.is_exact and forward.has_all_weights
+        return ScriptProgress(
+            communicator.position[0], is_exact, communicator.link.is_open, communicator.profiler.steps
+        )
 
     def split_loader(self) -> None:
         """Switch from forward-pass sharding to loader sharding."""
@@ -297,7 +299,7 @@ class Cluster:
                 "--trusted-network: this option has no effect with grapevine.part; leave it out", ExitCode.CONFIG
             )
         if self._hooks.is_connected:
-            self._hooks.parts[1].add_up()
+            self._hooks.parts[1].all_reduce()
             self._hooks.parts[2].finish()
         self._sharing.close()
         request = self._request
@@ -326,37 +328,37 @@ class Cluster:
 
     # the default engine
 
-    def _connect(self) -> Exchanges:
-        if self._exchanges is None:
+    def _connect(self) -> Communicator:
+        if self._communicator is None:
             began = time.monotonic()
-            exchanges = Exchanges(self._connection, self.peer, adopts=self._optimizers is not None)
+            communicator = Communicator(self._connection, self.peer, adopts=self._optimizers is not None)
             self.start_seconds += time.monotonic() - began
-            exchanges.gain.min_batch_norm, exchanges.on_reply, exchanges.on_behind = (
+            communicator.profiler.min_batch_norm, communicator.on_reply, communicator.on_fast_forward = (
                 self._request.min_batch_norm,
                 self._see_reply,
                 self._fall_behind,
             )
-            exchanges.gain.sheet.backdate(self.began_at)
+            communicator.profiler.breakdown.backdate(self.began_at)
             request = self._request
-            exchanges.gain.num_local = request.num_loops
+            communicator.profiler.num_local = request.num_loops
             is_local_run = request.seed is not None and request.num_loops > 1
-            exchanges.gain.bypass.is_allowed = is_local_run and request.checkpoint is None and not self._number
-            self._exchanges, exchanges.ratio = exchanges, self._request.compress_ratio
-        return self._exchanges
+            communicator.profiler.bypass.is_allowed = is_local_run and request.checkpoint is None and not self._number
+            self._communicator, communicator.ratio = communicator, self._request.compress_ratio
+        return self._communicator
 
     def _agree(self, key: int, value: bytes) -> bytes:
         """Propose a value for this key, and return the first value that any peer proposed."""
-        exchanges = self._connect()
-        if os.getpid() != self._pid or not exchanges.is_outside():
+        communicator = self._connect()
+        if os.getpid() != self._pid or not communicator.is_in_script_code():
             return value
-        return exchanges.propose(key, value, has_position=self.has_trained and self._split is None)
+        return communicator.propose(key, value, has_position=self.has_trained and self._split is None)
 
     def _agree_on_time(self, key: int, value: bytes) -> bytes:
         """Agree on a clock reading. A peer that just joined first waits for another peer's status, or else it would decide alone."""
-        exchanges, deadline = self._connect(), time.monotonic() + STATUS_SECONDS
+        communicator, deadline = self._connect(), time.monotonic() + STATUS_SECONDS
         while not (self._has_met or self.has_trained) and self.num_others and time.monotonic() < deadline:
-            exchanges.ask("", ())
-            if exchanges.link.view.num_machines > 1:
+            communicator.ask("", ())
+            if communicator.link.view.num_machines > 1:
                 break
             time.sleep(STATUS_SECONDS / 200)
         self._has_met = True
@@ -367,7 +369,7 @@ class Cluster:
         self._begin_skipping()
         models = self._hooks.parts[2].modules.alive()
         if self.num_cores and not accelerators_of(each for model in models for each in model.parameters()):
-            self._connect().gain.timer.thread_ratio = self.num_cores / self._num_threads
+            self._connect().profiler.timer.thread_ratio = self.num_cores / self._num_threads
         if self._scope is not None:
             self._scope.record_tensors()
         if self._sources is not None:
@@ -381,10 +383,10 @@ class Cluster:
             print_notice(f"waiting until {self._request.min_peers} peers are connected, at most two minutes")
 
     def _begin_skipping(self) -> None:
-        exchanges, _, forward = self._hooks.parts
+        communicator, _, forward = self._hooks.parts
         restart = None if self._folder is None else partial(Reload.save, folder=self._folder)
-        skipping = Skipping(exchanges, self._request, forward.destination, restart, is_first=not self._number)
-        exchanges.before_event.insert(0, skipping.flush)
+        skipping = BatchSkipper(communicator, self._request, forward.destination, restart, is_first=not self._number)
+        communicator.before_event.insert(0, skipping.flush)
         self._hooks.skipping = skipping
 
     def _describe(self) -> tuple[Mapping[str, str], object]:
@@ -401,30 +403,30 @@ class Cluster:
         """Return whether the weights are stale, so that the script must not save them now."""
         if not self._hooks.is_connected:
             return False
-        exchanges, _, forward = self._hooks.parts
+        communicator, _, forward = self._hooks.parts
         forward.renew()
-        return not (exchanges.is_exact and forward.has_all_weights)
+        return not (communicator.is_exact and forward.has_all_weights)
 
     def _see_reply(self) -> None:
-        exchanges, now = self._connect(), time.monotonic()
-        if self._number and not exchanges.link.is_open:
-            raise Needless(0)
+        communicator, now = self._connect(), time.monotonic()
+        if self._number and not communicator.link.is_open:
+            raise PeerNotNeeded(0)
         if self._hooks.is_connected:
-            self._hooks.parts[2].see_reply()
+            self._hooks.parts[2].handle_reply()
         if self._files.rewind is not None:
             self._files.rewind.confirm_saves()
         if now < self._news_at or self._split is not None:
             return
-        self._news_at = now + NEWS_SECONDS
+        self._news_at = now + ADVICE_SECONDS
         self._daemon.see_news()
-        if self._daemon.must_export and self.has_trained and exchanges.is_exact:
-            self._daemon.export(trained_parameters(self._hooks.parts[2].training), exchanges.gain.steps)
+        if self._daemon.must_export and self.has_trained and communicator.is_exact:
+            self._daemon.export(trained_parameters(self._hooks.parts[2].training), communicator.profiler.steps)
         if (loss := self._hooks.loss) is not None:
-            exchanges.gain.loss = loss
-        if self.num_cores and not self._number and exchanges.position > START:
+            communicator.profiler.loss = loss
+        if self.num_cores and not self._number and communicator.position > START:
             before, after = (
                 (self.num_cores, self._num_threads)
-                if exchanges.link.view.plan.is_worth
+                if communicator.link.view.plan.is_worth
                 else (self._num_threads, self.num_cores)
             )
             if torch.get_num_threads() == before:  # otherwise the script has set it
@@ -445,9 +447,9 @@ class Cluster:
         """Return the error to report for a failed script. If skipped batches may be the cause, the script will be restarted."""
         return error if self._hooks.skipping is None else self._hooks.skipping.blame(error)
 
-    def reached(self) -> Reached:
+    def reached(self) -> ReachedStep:
         missing_sites = self._split.missing_sites if isinstance(self._split, GossipLoop) else ""
-        return Reached(self.steps, self._files.originals(), missing_sites)
+        return ReachedStep(self.steps, self._files.originals(), missing_sites)
 
     # for the user
 
@@ -471,7 +473,7 @@ class Cluster:
     @property
     def steps(self) -> int:
         """The number of optimizer steps that the loop has taken with the cluster."""
-        return self._split.steps if self._split is not None else self._connect().gain.steps
+        return self._split.steps if self._split is not None else self._connect().profiler.steps
 
     @property
     def peer(self) -> int:
@@ -495,7 +497,7 @@ class Cluster:
     @property
     def gain(self) -> float:
         """The estimated speedup of the cluster over its fastest peer training alone."""
-        return self._split.gain if self._split is not None else self._connect().gain.gain
+        return self._split.gain if self._split is not None else self._connect().profiler.gain
 
     def load_cluster_model(self) -> None:
         """With gossip, wait for the other peers to finish, and load the average of all models. With other engines, do nothing."""
@@ -526,7 +528,7 @@ class Cluster:
             return []
         loss, what = self._hooks.loss, "backward pass" if self._hooks.has_partial_loss else "step"
         return [
-            *self._connect().gain.summary(),
+            *self._connect().profiler.summary(),
             *total,
             *([] if loss is None else [f"the loss of the last {what} is {loss:.4g}"]),
         ]
@@ -534,14 +536,14 @@ class Cluster:
     def _saved_seconds(self) -> float | None:
         if self._split is not None:
             return self._split.pace.saved_seconds
-        return self._connect().gain.saved_seconds if self._hooks.has_trained else None
+        return self._connect().profiler.saved_seconds if self._hooks.has_trained else None
 
     def _describe_total(self, saved: float | None, end_seconds: float = 0.0) -> list[str]:
         """Return the message about the speedup including startup and shutdown, if it is known."""
         if saved is None:
             return []
         what = "the whole command" if self._optimizers is None else "the whole `with` block"
-        return [total_sentence(what, time.monotonic() - self.began_at, saved - self.start_seconds - end_seconds)]
+        return [total_speedup_message(what, time.monotonic() - self.began_at, saved - self.start_seconds - end_seconds)]
 
     def _failure(self) -> ClusterError | None:
         """Return the error to raise if the loop would end now without the trained weights."""
@@ -575,12 +577,12 @@ class Cluster:
         elif self._hooks.is_connected:
             _, pending, forward = self._hooks.parts
             if is_complete and self._optimizers is not None:  # the program goes on, and may read the gradients
-                pending.add_up()
+                pending.all_reduce()
             pending.discard()
             forward.renew()
             failure = self._failure()
             if is_complete:
-                with suppress(Needless):
+                with suppress(PeerNotNeeded):
                     forward.finish()
         if self._files.rewind is not None and is_complete and failure is None and not stop_signals.received:
             self._files.rewind.finish()

@@ -11,23 +11,23 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.balancing.pace import FOR_LARGE, too_slow
+from grapevine.balancing.pace import FIX_UNCOMPRESSED, slow_link_message
 from grapevine.channel.connection import Message, open_connection, receive, send
-from grapevine.channel.gossip import Frozen
+from grapevine.channel.gossip import FrozenWeightsFile
 from grapevine.channel.messages import (
-    FOR_CALLS,
+    DEFAULT_ENGINE_OFFSET,
     DaemonFailed,
-    Enter,
     Export,
     Exported,
     Finish,
     Joined,
-    Left,
-    Others,
-    Save,
-    Saved,
+    LeftCluster,
+    PeerCountChanged,
+    RegisterLoop,
+    SaveState,
+    StateWritten,
 )
-from grapevine.channel.shared_batches import CheckpointState, Memory, Resting, Start, Summed
+from grapevine.channel.shared_batches import CheckpointState, GradientReduced, PeerIdle, SharedVectorFile, Start
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.script.state.weights import exported
@@ -84,9 +84,9 @@ class DaemonConnection:
         self.must_export = False
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
-        self.on_frozen: Callable[[Frozen], object] = lambda message: None
+        self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda message: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
-        self.cure = FOR_LARGE  # the fix to suggest for a slow link
+        self.cure = FIX_UNCOMPRESSED  # the fix to suggest for a slow link
         self._has_rested = self._has_rounded = False
         self._is_far_behind = False  # this peer is idle because of a slow link, and has received no state since
         self._joined: Joined | ClusterError | None = None
@@ -144,23 +144,23 @@ class DaemonConnection:
         self.is_open = False
         self._connection.close()
 
-    def finish(self, save: Callable[[], object]) -> Left:
+    def finish(self, save: Callable[[], object]) -> LeftCluster:
         """Report that training is complete, and wait until the daemon leaves the cluster.
 
         Args:
             save: Sends the final state. It is called if other peers need that state.
         """
         if self._joined is None:  # the loop has made no step
-            return Left()
+            return LeftCluster()
         self.send(Finish())
         with suppress(EOFError, OSError, ValueError):
-            while not isinstance(message := receive(self._connection), Left):
-                if isinstance(message, Save):
+            while not isinstance(message := receive(self._connection), LeftCluster):
+                if isinstance(message, SaveState):
                     save()
-                elif isinstance(message, Frozen):
+                elif isinstance(message, FrozenWeightsFile):
                     self.on_frozen(message)
             return message
-        return Left()
+        return LeftCluster()
 
     def allocate(self, num_elements: int) -> Tensor:
         """Return a vector in memory that the daemon can use too."""
@@ -168,7 +168,7 @@ class DaemonConnection:
         path = make_file(4 * num_elements)
         vector = map_vector(path, num_elements)
         self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # the address of a deleted vector can return
-        self.send(Memory(self.number_of(vector), str(path), num_elements))
+        self.send(SharedVectorFile(self.number_of(vector), str(path), num_elements))
         return vector
 
     def number_of(self, vector: Tensor) -> int:
@@ -181,16 +181,16 @@ class DaemonConnection:
 
     def send_state(self, packed: Tensor) -> None:
         if path := _write(packed, "another peer can't join yet"):
-            self.send(Saved(path))
+            self.send(StateWritten(path))
 
     def send_checkpoint(self, state: CheckpointState, packed: Tensor | None) -> None:
         self.send(state._replace(path="" if packed is None else _write(packed, "no checkpoint")))
 
     def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
         """Send the state of the optimizers after this many steps, for a snapshot of a gossip algorithm."""
-        self.send(Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
+        self.send(StateWritten("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
 
-    def send_frozen(self, request: Frozen, packed: Tensor) -> None:
+    def send_frozen(self, request: FrozenWeightsFile, packed: Tensor) -> None:
         self.send(request._replace(path=_write(packed, "another peer can't join yet")))
 
     def export(self, trained: Iterable[Tensor], steps: int) -> None:
@@ -219,23 +219,23 @@ class DaemonConnection:
                     if is_refusal or not self.can_go_on:
                         raise ClusterError(sentence, code)
                     self.lose(sentence)
-                case Resting(link_seconds):
+                case PeerIdle(link_seconds):
                     self._report_rest(link_seconds)
                 case Export():
                     self.must_export = True
-                case Frozen():
+                case FrozenWeightsFile():
                     self.on_frozen(message)
-                case Others(num_others, departure):
+                case PeerCountChanged(num_others, departure):
                     if num_others != self.num_others:
                         cause = DEPARTURES[departure] * (num_others < self.num_others)
                         print_notice(f"{cause}connected to {_peers(num_others)} now")
                     self.num_others = num_others
                 case _:
-                    if self._is_far_behind and isinstance(message, Start | Summed):
+                    if self._is_far_behind and isinstance(message, Start | GradientReduced):
                         print_notice(
                             "the peer that was training is lost; this peer continues with its own, older model"
                         )
-                    if isinstance(message, Summed) and message.has_rounded and not self._has_rounded:
+                    if isinstance(message, GradientReduced) and message.has_quantized and not self._has_rounded:
                         self._has_rounded = True
                         print_notice(ROUNDED)
                     self._is_far_behind = False
@@ -250,7 +250,7 @@ class DaemonConnection:
         self._is_far_behind = link_seconds > 0
         if not self._has_rested:
             self._has_rested = True
-            reason = too_slow(link_seconds, self.cure) if link_seconds else "the steps are faster without it"
+            reason = slow_link_message(link_seconds, self.cure) if link_seconds else "the steps are faster without it"
             print_notice(f"this peer is idle and receives the model later, because {reason}")
 
 
@@ -277,19 +277,19 @@ def connect(variable: str, number: int) -> Connection:
 
     Args:
         variable: `HOST:PORT:KEY` of the daemon's listener, or the result of `DaemonConnection.lend`.
-        number: The local rank of the loop, plus `FOR_CALLS` for the connection of the default engine.
+        number: The local rank of the loop, plus `DEFAULT_ENGINE_OFFSET` for the connection of the default engine.
 
     Raises:
         ClusterError: If the daemon is unreachable.
     """
     if variable.startswith(LENT):
-        descriptor = json.loads(variable.removeprefix(LENT))[0][number >= FOR_CALLS]
+        descriptor = json.loads(variable.removeprefix(LENT))[0][number >= DEFAULT_ENGINE_OFFSET]
         os.set_inheritable(descriptor, False)
         return Connection(descriptor)
     host, port, key = variable.rsplit(":", 2)
     try:
         connection = open_connection((host, int(port)), bytes.fromhex(key))
-        send(connection, Enter(number))
+        send(connection, RegisterLoop(number))
     except (OSError, EOFError, ValueError) as error:
         raise ClusterError(f"can't connect to the Grapevine daemon of this loop: {error}") from None
     return connection

@@ -19,7 +19,7 @@ from typing import Any, Final
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from grapevine.channel.messages import Advanced
+from grapevine.channel.messages import ProgressReport
 from grapevine.script.patching import outside_compiler
 from grapevine.script.state.heap import referrers_of
 from grapevine.script.state.optimizer_state import parameters_of
@@ -62,7 +62,7 @@ FRAMEWORKS: Final[tuple[tuple[str, str, str, Callable[[Any], float]], ...]] = (
 class ProgressReporter:
     """An optimizer step hook that passes progress reports to `send`."""
 
-    def __init__(self, send: Callable[[Advanced], object]) -> None:
+    def __init__(self, send: Callable[[ProgressReport], object]) -> None:
         self._send = send
         self._pid = os.getpid()
         self._report_at = -math.inf
@@ -78,7 +78,7 @@ class ProgressReporter:
             self._runners = [(name, read, weakref.ref(each)) for name, read, each in _search()]
             progress = self._of_framework()
         devices = ", ".join(map(device_name, accelerators_of(parameters_of(optimizer))))
-        self._send(Advanced(devices or "cpu", *(progress or _checked("tqdm bar", _of_bars) or ("", 0.0))))
+        self._send(ProgressReport(devices or "cpu", *(progress or _checked("tqdm bar", _of_bars) or ("", 0.0))))
 
     def _of_framework(self) -> tuple[str, float] | None:
         return next(filter(None, (_checked(name, read, runner()) for name, read, runner in self._runners)), None)

@@ -42,7 +42,7 @@ try:
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
-from grapevine.channel.messages import FOR_LIFE
+from grapevine.channel.messages import LIVENESS_OFFSET
 from grapevine.channel.variables import CORES, DAEMON, FILES, HOLD, INPUT, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
@@ -54,7 +54,7 @@ from grapevine.script.file_access.redirection import common_folders, own_files, 
 from grapevine.script.loader.batches import TrainingComplete
 from grapevine.script.loader.passes import OWN_FOLDER
 from grapevine.script.progress import counted_steps
-from grapevine.script.shared_calls.exchanges import Needless
+from grapevine.script.shared_calls.communicator import PeerNotNeeded
 from grapevine.script.standard_input import common_input
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.system.mirror import OUTSIDE
@@ -193,7 +193,7 @@ def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[B
     if isinstance(error, TrainingComplete):
         return 0
     if isinstance(error, SystemExit):
-        if isinstance(error, Needless):
+        if isinstance(error, PeerNotNeeded):
             print_notice("this process exits here, because the first process no longer needs it")
         elif not isinstance(error.code, int | None):
             print(error.code, file=sys.stderr)  # noqa: T201
@@ -259,7 +259,7 @@ def main() -> NoReturn:
 
     with ExitStack() as stack:
         try:
-            daemon = None if unused else connect(variable, int(number) + FOR_LIFE)
+            daemon = None if unused else connect(variable, int(number) + LIVENESS_OFFSET)
             receipts = None if unused else Receipts(folder, int(number))
             watched = daemon, os.getppid(), None if unused or int(number) else folder, report
             threading.Thread(target=_watch, args=watched, name="watch", daemon=True).start()

@@ -1,4 +1,5 @@
-"""A simulated peer. It carries out the actions of its `Host` (protocols/gossip/host.py) in virtual time, and delivers its messages."""
+"""A simulated peer. It carries out the actions of its `RoundInterpreter` (protocols/gossip/host.py) in virtual time, and
+delivers its messages."""
 
 from __future__ import annotations
 
@@ -20,8 +21,8 @@ from grapevine.protocols.gossip.host import (
     CatchUp,
     CloseBatch,
     FinishChunk,
-    Host,
     OpenBatch,
+    RoundInterpreter,
     RoundSettings,
     Superseded,
     WaitForChange,
@@ -62,7 +63,7 @@ class Sharing(Protocol):
 
     def compute(self, effect: ComputePart) -> None: ...
 
-    def add_up(self, effect: AddUp) -> None: ...
+    def all_reduce(self, effect: AddUp) -> None: ...
 
     def round_ended(self) -> None: ...
 
@@ -108,7 +109,7 @@ class SimPeer:
             all_train=True,
         )
         self.carrier = SimCarrier(self, simulation)
-        self.host = Host(algorithm, simulation.schedule, self.coordination, self, self.carrier, settings)
+        self.host = RoundInterpreter(algorithm, simulation.schedule, self.coordination, self, self.carrier, settings)
         if self.host.views is not None:
             self.host.views.assume_all()
         self._simulation = simulation
@@ -156,7 +157,7 @@ class SimPeer:
                         return
                     host.begin()
                     result = None
-                elif (result := self._carry_out(action)) is None:
+                elif (result := self._run_forward(action)) is None:
                     return
         except Superseded as error:
             host.cancel_round(error)
@@ -165,7 +166,7 @@ class SimPeer:
             host.cancel_round(error)
             self._simulation.broken(self, error)
 
-    def _carry_out(self, action: Action) -> object:
+    def _run_forward(self, action: Action) -> object:
         """Carry out an action and return its result. Return None if it takes time. Then an event continues the round."""
         now, round, state = self._events.now, self.coordination.round, self.algorithm.state
         if isinstance(action, (WaitForChange, WaitForExchanges)):
@@ -196,7 +197,7 @@ class SimPeer:
         else:
             assert isinstance(action, AddUp), "the simulator runs no scripts"
             assert self.sharing is not None
-            self.sharing.add_up(action)
+            self.sharing.all_reduce(action)
         return None
 
     def leave(self) -> None:

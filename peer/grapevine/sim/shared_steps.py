@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close, weighted_mean
-from grapevine.allreduce.rounding import Rounded, num_bytes_of
+from grapevine.allreduce.decision import AllReducePlan, weighted_mean
+from grapevine.allreduce.rounding import Int8Codec, num_bytes_of
 from grapevine.protocols.gossip.algorithms.shared_batch import SharedBatch
 from grapevine.protocols.gossip.closing import CloseReason
 from grapevine.protocols.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
@@ -108,8 +108,8 @@ class SharedSteps:
         self._computed = 0  # samples of the present part
         self._seconds = 0.0  # how long it took
         self._effect: AddUp | None = None
-        self._closes: deque[Close] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of these sums have ended
-        self._rounded: dict[bool, Rounded] = {}  # for the own gradient, and for the mean
+        self._closes: deque[AllReducePlan] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of these sums have ended
+        self._rounded: dict[bool, Int8Codec] = {}  # for the own gradient, and for the mean
         self._donates_to: tuple[int, ...] = ()
         self._copies_from: tuple[int, int | None] | None = None  # the peer, and the step of its state
         self._states: dict[int, tuple[int, CopiedState]] = {}  # received states with their steps, by sender
@@ -153,7 +153,7 @@ class SharedSteps:
         if not (host.device.nonfinite_in_a_row and self._environment.diverged(host)):
             host.resume_round(done)
 
-    def add_up(self, effect: AddUp) -> None:
+    def all_reduce(self, effect: AddUp) -> None:
         """Add up the gradients of all peers, and then continue the algorithm."""
         self._effect, vector = effect, effect.gradient
         num_bytes = self._environment.vector_bytes(vector)
@@ -198,7 +198,7 @@ class SharedSteps:
         """Send the messages of the protocol, and do what it demands."""
         if self._host.has_stopped:
             return
-        self.steps.drain(self._send, self._carry_out)
+        self.steps.drain(self._send, self._run_forward)
         when = self.steps.next_at()
         if when is not None and (self._tick_at is None or when < self._tick_at):
             self._tick_at = max(when, self._events.now)
@@ -226,7 +226,7 @@ class SharedSteps:
         self._host.bytes_sent += num_bytes
         return network.vector_arrival(own, peer, num_bytes, now)
 
-    def _carry_out(self, event: object) -> None:
+    def _run_forward(self, event: object) -> None:
         if self._host.has_stopped:
             return
         match event:
@@ -260,7 +260,7 @@ class SharedSteps:
 
     # large vectors
 
-    def _exchange(self, close: Close) -> None:
+    def _exchange(self, close: AllReducePlan) -> None:
         """Add up the gradients of a large model. Each peer adds up one part, and sends it to all others."""
         self._closes.append(close)
         for owner in close.owners:
@@ -284,16 +284,16 @@ class SharedSteps:
                 self._events.call_at(max(total.ends_at, self._events.now), steps._transferred, close, total.mean)
             total.waiting.clear()
 
-    def _as_sent(self, vector: Tensor, close: Close, *, is_mean: bool) -> Tensor:
+    def _as_sent(self, vector: Tensor, close: AllReducePlan, *, is_mean: bool) -> Tensor:
         """Return the values that the receivers of a vector get."""
         if close.wire == "fp32":
             return vector
         if is_mean not in self._rounded:
-            self._rounded[is_mean] = Rounded(vector.numel(), 0)
-        self._rounded[is_mean].encode(sent := vector.clone(), reads_back=True)
+            self._rounded[is_mean] = Int8Codec(vector.numel(), 0)
+        self._rounded[is_mean].encode(sent := vector.clone(), decodes_in_place=True)
         return sent
 
-    def _time_of_exchanges(self, close: Close) -> float:
+    def _time_of_exchanges(self, close: AllReducePlan) -> float:
         """Return when all peers have the sum. Each sends its vector in parts to the others, and then the sum of one part to all."""
         owners, num_bytes, network = close.owners, num_bytes_of(close.wire, close.size[0]), self._environment.network
         num_receivers = len(close.weights) + len(close.receivers)
@@ -307,7 +307,7 @@ class SharedSteps:
                 self._environment.peers[owner].bytes_sent += sent
         return ends_at
 
-    def _transferred(self, close: Close, mean: Tensor) -> None:
+    def _transferred(self, close: AllReducePlan, mean: Tensor) -> None:
         if not self._host.has_stopped:
             self.steps.transferred(close, mean, None, self._events.now)
             self._handle()

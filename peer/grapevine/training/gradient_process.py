@@ -30,7 +30,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.channel.connection import receive, send
-from grapevine.channel.gradient_worker import Compute, Computed
+from grapevine.channel.gradient_worker import ComputeGradient, GradientComputed
 from grapevine.channel.shared_memory import map_vector
 from grapevine.training.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices
@@ -128,7 +128,7 @@ class GradientProcess:
         is_loaded, self._is_loaded = self._is_loaded, False
         self._num_samples = len(indices)
         with suppress(OSError):  # the process has ended; `result` notices it
-            send(self._connection, Compute(indices.tolist(), seed, position, is_loaded))
+            send(self._connection, ComputeGradient(indices.tolist(), seed, position, is_loaded))
 
     def is_ready(self, seconds: float = 0.0) -> bool:
         """Wait for the requested gradient, at most this many seconds. Return whether `result` returns at once."""
@@ -167,12 +167,12 @@ class GradientProcess:
         self._is_testing = False
         self.result()
 
-    def _receive(self) -> Computed:
+    def _receive(self) -> GradientComputed:
         try:
             result = receive(self._connection)
         except (EOFError, OSError):
             raise GradientWorkerDied(self._exit_reason()) from None
-        assert isinstance(result, Computed)
+        assert isinstance(result, GradientComputed)
         return result
 
     def close(self) -> None:
@@ -209,7 +209,7 @@ class GradientProcess:
             torch.set_num_threads(num_threads)
             while True:
                 request = receive(connection)
-                assert isinstance(request, Compute)
+                assert isinstance(request, ComputeGradient)
                 send(connection, self._compute(request, worker, device))
         except (EOFError, OSError):
             os._exit(0)  # the daemon has ended
@@ -218,7 +218,7 @@ class GradientProcess:
         finally:
             os._exit(1)
 
-    def _compute(self, request: Compute, worker: LocalGradientWorker, device: str) -> Computed:
+    def _compute(self, request: ComputeGradient, worker: LocalGradientWorker, device: str) -> GradientComputed:
         """Compute a gradient, and write it to the shared memory. On the CPU, the worker uses this memory itself, so nothing is copied."""
         try:
             if device != "cpu" and worker.integers is self.integers:  # the first request
@@ -230,8 +230,8 @@ class GradientProcess:
             self._gradient.copy_(chunk.gradient)
             _copy(worker.integers, self.integers)
         except BaseException as error:  # the task may also call sys.exit
-            return Computed(0.0, False, f"{type(error).__name__}: {error}")
-        return Computed(chunk.loss_sum, chunk.finite)
+            return GradientComputed(0.0, False, f"{type(error).__name__}: {error}")
+        return GradientComputed(chunk.loss_sum, chunk.finite)
 
 
 def shared_model(module: nn.Module) -> FlatModel:

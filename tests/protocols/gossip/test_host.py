@@ -20,8 +20,8 @@ from grapevine.protocols.gossip.host import (
     Action,
     Advance,
     CloseBatch,
-    Host,
     OpenBatch,
+    RoundInterpreter,
     RoundSettings,
     Stopped,
     WaitForChange,
@@ -63,7 +63,7 @@ class Scene:
         for peer in (1, 2):
             self.coordination.link_up(peer, 0, 0.0)
         carrier = Mock(open_exchanges=self._open)
-        self.host = Host(algorithm, schedule, self.coordination, self.driver, carrier, SETTINGS)
+        self.host = RoundInterpreter(algorithm, schedule, self.coordination, self.driver, carrier, SETTINGS)
         self.host.begin()
         assert self.resume(0.0) == WaitForChange(100.0)
 

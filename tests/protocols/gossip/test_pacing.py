@@ -6,14 +6,14 @@ import random
 
 import pytest
 
-from grapevine.balancing.shards import WHOLE, Part
+from grapevine.balancing.shards import WHOLE, ShardRange
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.protocols.gossip.scripts.pacing import Pacing
 
 BATCH = 64
 
 
-def settle(costs: list[tuple[float, float]]) -> list[Part]:
+def settle(costs: list[tuple[float, float]]) -> list[ShardRange]:
     """Return the parts after many steps. costs: for each machine, the seconds of a step without samples, and those for a whole batch."""
     machines = [Pacing(peer, 1) for peer in range(len(costs))]
     parts = [WHOLE] * len(costs)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Contribution
-from grapevine.allreduce.decision import Close, weighted_mean
+from grapevine.allreduce.decision import AllReducePlan, weighted_mean
 from grapevine.protocols.shared_batches.events import (
     Begin,
     Copy,
@@ -87,10 +87,10 @@ class Machine:
         self.call(lambda now: self.steps.begin(now, "", self.checkpoint, BATCH * self.seconds if size else 0.0, size))
 
     def _handle(self) -> None:
-        self.steps.drain(lambda to, message: self._cluster.send(self.slot, to, message), self._carry_out)
+        self.steps.drain(lambda to, message: self._cluster.send(self.slot, to, message), self._run_forward)
         self._schedule_tick()
 
-    def _carry_out(self, event: StepEvent) -> None:
+    def _run_forward(self, event: StepEvent) -> None:
         match event:
             case Begin(donates_to):
                 self._donate(donates_to)
@@ -112,7 +112,7 @@ class Machine:
             case Failed():
                 self.has_ended = self.has_failed = True
             case Transfer(close):
-                self._cluster.add_up(self, close)
+                self._cluster.all_reduce(self, close)
 
     def _schedule_tick(self) -> None:
         when = self.steps.next_at()
@@ -286,7 +286,7 @@ class Cluster:
 
     # large vectors
 
-    def add_up(self, machine: Machine, close: Close) -> None:
+    def all_reduce(self, machine: Machine, close: AllReducePlan) -> None:
         """Give a machine the mean of the vectors as soon as all others have sent theirs, but wait at most a second."""
         key, self.num_sums = (close.step, close.attempt), self.num_sums + (len(close.owners) > 1)
         vectors, until = self._vectors.setdefault(key, {}), self.now + 1.0

@@ -7,10 +7,10 @@ from multiprocessing import Pipe
 import pytest
 from google.protobuf import text_format
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.channel.connection import receive, send
 from grapevine.channel.messages import DaemonFailed
-from grapevine.channel.shared_batches import Step, Summed
+from grapevine.channel.shared_batches import GradientReduced, StepGradient
 from grapevine.protocols.shared_batches.messages import Done, Gradient, Message, Origin, decode, encode
 from tests.wire.fuzzing import envelope_of
 
@@ -22,7 +22,7 @@ MANY = 1 << 100_000
     "message",
     [
         Gradient(3, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4, 100_000, None),
-        Done(Origin(3, 1, 0), Origin(4, 1, 0), Sum(2.0, MANY, True, ""), None, (), None, 16),
+        Done(Origin(3, 1, 0), Origin(4, 1, 0), AllReduceResult(2.0, MANY, True, ""), None, (), None, 16),
     ],
 )
 def test_a_model_can_have_any_number_of_parameters(message: Message) -> None:
@@ -31,8 +31,8 @@ def test_a_model_can_have_any_number_of_parameters(message: Message) -> None:
 
 def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters() -> None:
     loop, daemon = Pipe()
-    step = Step(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4)
-    result = Summed(Sum(2.0, MANY, True, ""), None, 0, saves=False)
+    step = StepGradient(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4)
+    result = GradientReduced(AllReduceResult(2.0, MANY, True, ""), None, 0, saves=False)
     send(loop, step)
     assert receive(daemon) == step
     send(daemon, result)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from grapevine.allreduce.contribution import Contribution
-from grapevine.balancing.shards import divide
+from grapevine.balancing.shards import assign_shards
 from grapevine.protocols.shared_batches.leading.resting import FIRST_STEPS, EndedStep, RestingMachines
 from grapevine.protocols.shared_batches.leading.team import Team
 from grapevine.protocols.shared_batches.leading.wire_format import Wire
@@ -21,7 +21,7 @@ def test_no_other_division_of_a_batch_is_faster(seed: int) -> None:
     generator = random.Random(seed)
     speeds = {machine: generator.choice([1.0, 10 ** generator.uniform(-1.5, 1)]) for machine in (0, 2, 3, 7)}
     size = generator.randint(1, 12)
-    samples = [range(size)[part.of(size)] for part in divide(speeds, size).values()]
+    samples = [range(size)[part.of(size)] for part in assign_shards(speeds, size).values()]
     assert [*itertools.chain(*samples)] == [*range(size)]
 
     def seconds(counts: tuple[int, ...]) -> float:
@@ -36,7 +36,7 @@ def test_the_parts_cover_the_batch_and_none_is_too_small(seed: int) -> None:
     generator = random.Random(seed)
     speeds = {machine: 10 ** generator.uniform(-1.5, 1) for machine in range(6)}
     size, least = generator.randint(2, 24), generator.randint(1, 2)
-    parts = divide(speeds, size, least, generator.sample(range(6), 3))
+    parts = assign_shards(speeds, size, least, generator.sample(range(6), 3))
     samples = [range(size)[part.of(size)] for part in parts.values()]
     assert [*itertools.chain(*samples)] == [*range(size)]
     assert min(filter(None, map(len, samples))) >= least

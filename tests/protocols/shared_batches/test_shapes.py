@@ -10,27 +10,27 @@ from statistics import median
 
 import pytest
 
-from grapevine.balancing.shards import ROUNDING_COST, Divisions, Part, _useful_counts, divide
+from grapevine.balancing.shards import ROUNDING_COST, ShardBalancer, ShardRange, _useful_counts, assign_shards
 from grapevine.protocols.shared_batches.leading.speeds import IMBALANCE, STEPS_OF_SPEED, imbalance
-from grapevine.protocols.shared_calls.messages import Cost, Plan, Status
-from grapevine.protocols.shared_calls.planning import History, Network, divide_rows, make_plan
+from grapevine.protocols.shared_calls.messages import CallCost, PeerStatus, ShardingPlan
+from grapevine.protocols.shared_calls.planning import NetworkEstimate, PlanHistory, make_plan, shard_sizes_for
 
 Sizes = tuple[int, ...]
 #: Returns the sizes of the next step from the measured speeds.
 Planner = Callable[[dict[int, float]], Sizes]
 
 
-def sizes_of(parts: Mapping[int, Part], batch: int) -> Sizes:
+def sizes_of(parts: Mapping[int, ShardRange], batch: int) -> Sizes:
     return tuple(len(range(batch)[part.of(batch)]) for part in parts.values())
 
 
 def of_batches(batch: int) -> Planner:
-    divisions = Divisions[Mapping[int, Part]](IMBALANCE)
-    parts: Mapping[int, Part] = {}
+    divisions = ShardBalancer[Mapping[int, ShardRange]](IMBALANCE)
+    parts: Mapping[int, ShardRange] = {}
 
     def plan(speeds: dict[int, float]) -> Sizes:
         nonlocal parts
-        best = divide(speeds, batch)
+        best = assign_shards(speeds, batch)
         parts = divisions.choose(parts, best, lambda each: imbalance(each, best, speeds, batch))
         return sizes_of(parts, batch)
 
@@ -38,15 +38,15 @@ def of_batches(batch: int) -> Planner:
 
 
 def of_calls(batch: int) -> Planner:
-    before = Plan()
-    history = History()
+    before = ShardingPlan()
+    history = PlanHistory()
 
     def plan(speeds: dict[int, float]) -> Sizes:
         nonlocal before
-        costs = {slot: Cost(batch, 1, rate, batch / rate) for slot, rate in speeds.items()}
-        statuses = {slot: Status(costs={1: cost}) for slot, cost in costs.items()}
-        before = make_plan(statuses, statuses, Network({}, 1e9, 1e9), before, history)
-        return tuple(divide_rows(before.teams[1], batch, 1).values())
+        costs = {slot: CallCost(batch, 1, rate, batch / rate) for slot, rate in speeds.items()}
+        statuses = {slot: PeerStatus(costs={1: cost}) for slot, cost in costs.items()}
+        before = make_plan(statuses, statuses, NetworkEstimate({}, 1e9, 1e9), before, history)
+        return tuple(shard_sizes_for(before.teams[1], batch, 1).values())
 
     return plan
 
@@ -82,7 +82,7 @@ def num_changes(steps: Sequence[Sizes]) -> int:
     ],
 )
 def test_parts_are_multiples_of_8_if_that_costs_little(speeds: list[float], batch: int, sizes: Sizes) -> None:
-    assert sizes_of(divide(dict(enumerate(speeds)), batch), batch) == sizes
+    assert sizes_of(assign_shards(dict(enumerate(speeds)), batch), batch) == sizes
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -90,7 +90,7 @@ def test_round_parts_are_almost_as_fast_as_exact_ones_and_not_too_small(seed: in
     generator = random.Random(seed)
     speeds = {machine: 10 ** generator.uniform(-0.7, 0) for machine in range(generator.randint(2, 4))}
     batch, least = 8 * generator.randint(4, 64), generator.choice([1, 2, 16])
-    sizes, exact = sizes_of(divide(speeds, batch, least), batch), _useful_counts(speeds, batch, least)
+    sizes, exact = sizes_of(assign_shards(speeds, batch, least), batch), _useful_counts(speeds, batch, least)
     assert sum(sizes) == batch
     assert min(filter(None, sizes)) >= least
     shortest = max(count / speeds[machine] for machine, count in exact.items())

@@ -7,9 +7,9 @@ from typing import get_args
 import pytest
 import torch
 
-from grapevine.allreduce.contribution import Contribution, Sum
-from grapevine.allreduce.decision import Close
-from grapevine.balancing.shards import divide
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.balancing.shards import assign_shards
 from grapevine.balancing.silence import SILENT_SECONDS
 from grapevine.protocols.shared_batches.events import Copy, Donate, Ended, Load, Result, Transfer
 from grapevine.protocols.shared_batches.leader import Leader
@@ -316,7 +316,7 @@ def test_the_training_ends_while_a_machine_copies_the_model() -> None:
     late.begin(0.1)
     copied, final = Origin(6, 1, 0), Origin(7, 1, 0)
     late.receive(0, Welcome(copied, 0, None), 0.2)
-    late.receive(0, Done(copied, final, Sum(1.0, 1, True, ""), None, (), torch.ones(3)), 0.3)
+    late.receive(0, Done(copied, final, AllReduceResult(1.0, 1, True, ""), None, (), torch.ones(3)), 0.3)
     late.receive(0, End(0, 0, 99), 0.4)
     assert late.events == [Copy(0, copied)]
     late.copied(True, 0.5)
@@ -332,7 +332,7 @@ def follower() -> Steps:
     machine.link_up(0, 0.0)
     machine.receive(0, Hello(1, 0, 0), 0.0)
     machine.begin(0.0, origin=Origin())
-    machine.receive(0, Welcome(Origin(), None, Plan(divide({0: 1.0, 1: 1.0}), 0)), 0.0)
+    machine.receive(0, Welcome(Origin(), None, Plan(assign_shards({0: 1.0, 1: 1.0}), 0)), 0.0)
     machine.events.clear()
     return machine
 
@@ -357,9 +357,9 @@ def test_a_new_leader_does_not_wait_for_the_one_that_was_lost_in_the_first_step(
 
 
 def test_a_late_machine_makes_the_last_step_although_its_vector_arrives_after_the_end() -> None:
-    machine, close = follower(), Close(0, 0, {0: 1.0}, (1,), (3, 0), "fp32")
+    machine, close = follower(), AllReducePlan(0, 0, {0: 1.0}, (1,), (3, 0), "fp32")
     machine.receive(0, close, 0.1)
-    machine.receive(0, Done(Origin(), Origin(1, 1, 0), Sum(1.0, 1, True, ""), None, (), None), 0.2)
+    machine.receive(0, Done(Origin(), Origin(1, 1, 0), AllReduceResult(1.0, 1, True, ""), None, (), None), 0.2)
     machine.receive(0, End(0, 0, 99), 0.3)
     machine.add(gradient_of(0), 0.4)
     machine.transferred(close, torch.ones(3), None, 0.5)
@@ -382,7 +382,7 @@ def test_a_step_ends_without_a_machine_that_is_paused_after_it_has_sent_its_vect
     for slot in (0, 1):
         leader.add(slot, gradient_of(0)._replace(vector=None), 0.1)
     close = leader.outbox[-1][1]
-    assert isinstance(close, Close)
+    assert isinstance(close, AllReducePlan)
     leader.have(0, Have(0, close.attempt, None), 0.2)
     assert leader.origin.step == 0
     leader.tick(0.2 + HAVE_SECONDS)
@@ -407,7 +407,7 @@ def test_the_machines_exchange_their_vectors_if_only_some_have_sent_them_to_the_
         leader.join(slot, Join(Origin()), 0.0)
     leader.add(0, gradient_of(0), 0.1)
     leader.add(1, gradient_of(0)._replace(vector=None), 0.1)
-    assert isinstance(leader.outbox[-1][1], Close)
+    assert isinstance(leader.outbox[-1][1], AllReducePlan)
 
 
 def test_a_machine_keeps_the_final_model_if_the_leader_leaves_during_its_evaluation() -> None:
@@ -454,7 +454,9 @@ def test_a_late_loop_that_trains_other_parameters_gets_a_state_and_not_the_sum()
     machine.receive(0, Hello(1, 0, 5), 0.0)
     machine.begin(0.0, origin=origin)
     machine.receive(0, Welcome(origin, None, None), 0.1)
-    machine.receive(0, Done(origin, Origin(6, 1, 0), Sum(1.0, 1, True, ""), None, (), torch.ones(7), kind="other"), 0.2)
+    machine.receive(
+        0, Done(origin, Origin(6, 1, 0), AllReduceResult(1.0, 1, True, ""), None, (), torch.ones(7), kind="other"), 0.2
+    )
     machine.add(gradient_of(5), 0.3)
     assert not any(isinstance(event, Result) for event in machine.events)
     assert machine.outbox[-1] == (0, Join(origin, "model", waits=True))

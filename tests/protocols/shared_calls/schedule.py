@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from grapevine.protocols.shared_calls.log import MAX_BYTES
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES
-from grapevine.script.shared_calls.exchanges import NO_WEIGHTS
+from grapevine.script.shared_calls.communicator import NO_WEIGHTS
 from tests.protocols.shared_calls.script import USED, Job
 from tests.protocols.shared_calls.simulation import Process, Simulation
 

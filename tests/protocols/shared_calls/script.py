@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Entry, join, split
-from grapevine.script.shared_calls.calls.work import MISSING, Work, carry_out, rows_of
-from grapevine.script.shared_calls.exchanges import Exchanges, Sum
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import Recipe
+from grapevine.protocols.shared_calls.messages import LogEntry, join, split
+from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, run_forward
+from grapevine.script.shared_calls.communicator import AllReduceRequest, Communicator
+from grapevine.script.shared_calls.profile.sharding_spec import ShardingSpec
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.recovery.fast_forward import FastForward
-from grapevine.script.shared_calls.recovery.state import Training
+from grapevine.script.shared_calls.recovery.state import TrainingObjects
 
 #: All values are less than this prime, so that float32 holds their sums exactly.
 PRIME: Final = 1009
@@ -63,33 +63,33 @@ class Optimizer:
             self.weights[:USED] = (self.weights[:USED] + 3 * self.momentum[:USED]) % PRIME
 
 
-def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
+def read_state(training: TrainingObjects, *, is_final: bool) -> dict[str, Any]:
     """Replaces the real function, which would find the models of all simulated machines."""
     optimizer: Any = training.optimizers[0]
     return {"weights": optimizer.weights, "momentum": optimizer.momentum}
 
 
-def restore_state(training: Training, state: dict[str, Any]) -> bool:
+def restore_state(training: TrainingObjects, state: dict[str, Any]) -> bool:
     optimizer: Any = training.optimizers[0]
     optimizer.weights.data.copy_(state["weights"])
     optimizer.momentum.copy_(state["momentum"])
     return True
 
 
-class Call(Work):
+class Call(ShardableCall):
     """One call of the model, which returns the loss. sources: the rows of each machine; empty if the call was whole."""
 
-    is_pure, has_parts = True, False
+    is_pure, can_shard_submodules = True, False
 
-    def __init__(self, script: Script, kind: Kind, batch: int) -> None:
-        super().__init__(script.exchanges, kind, str(kind.number), ROWS, ROWS, is_training=kind.number == 1)
+    def __init__(self, script: Script, kind: CallSignature, batch: int) -> None:
+        super().__init__(script.communicator, kind, str(kind.number), ROWS, ROWS, is_training=kind.number == 1)
         self.sources: dict[int, list[int]] = {}
         self._script = script
         self._inputs = (np.arange(ROWS) * 37 + batch * 101 + script.data_offset) % PRIME
         self._weights = script.optimizer.weights[:USED].numpy().astype(int)
 
     def _fingerprint(self) -> Fingerprint:
-        return Fingerprint(self.exchanges.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),))
+        return Fingerprint(self.communicator.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),))
 
     def prepare(self) -> bool:
         return self.position[0] not in self._script.refused
@@ -109,9 +109,9 @@ class Call(Work):
             loss = float("nan")
         return join([b"", struct.pack("d", loss), bytes(self._script.job.result_bytes)]), loss == loss
 
-    def take(self, entry: Entry) -> Any:
+    def take(self, entry: LogEntry) -> Any:
         shards = [split(each) for each in split(entry.data)]
-        if not shards or (self.exchanges.is_exact and any(len(each) < 3 for each in shards)):
+        if not shards or (self.communicator.is_exact and any(len(each) < 3 for each in shards)):
             return MISSING
         for shard, rows in rows_of(entry.division).items():
             self.sources.setdefault(entry.sources[shard], []).extend(rows)
@@ -130,8 +130,8 @@ class Script:
     data_offset, computes_nan: make this machine differ. shared_at: the steps in which it has computed a shard.
     refused: the training calls that it can't divide."""
 
-    def __init__(self, job: Job, exchanges: Exchanges, sleep: Callable[[float], object]) -> None:
-        self.job, self.exchanges, self.forward = job, exchanges, FastForward(exchanges)
+    def __init__(self, job: Job, communicator: Communicator, sleep: Callable[[float], object]) -> None:
+        self.job, self.communicator, self.forward = job, communicator, FastForward(communicator)
         self.optimizer = Optimizer(job.size)
         self.figures: list[tuple[str, int, float]] = []
         self.slowness = 1.0
@@ -139,20 +139,23 @@ class Script:
         self.shared_at: list[int] = []
         self.refused: Sequence[int] = ()
         self._sleep = sleep
-        self._kinds = exchanges.gain.kinds = [Kind(1, "training", 0), Kind(2, "validation", 0)]
+        self._kinds = communicator.profiler.signatures = [
+            CallSignature(1, "training", 0),
+            CallSignature(2, "validation", 0),
+        ]
         for kind in self._kinds:
-            kind.recipe = Recipe("")
+            kind.sharding_spec = ShardingSpec("")
         self._kinds[0].costs.trained_bytes = 4 * job.size
 
     def compute(self, passes: float) -> None:
         self._sleep(passes * self.job.forward * self.slowness)
 
     def train(self, steps: int) -> None:
-        job, exchanges, best, num_worse = self.job, self.exchanges, float("inf"), 0
+        job, communicator, best, num_worse = self.job, self.communicator, float("inf"), 0
         first = Call(self, self._kinds[0], 0)
         self._kinds[0].costs.num_calls = 1  # the trial
-        exchanges.begin(first.mark, first.name)
-        exchanges.gain.begin()
+        communicator.begin(first.mark, first.name)
+        communicator.profiler.begin()
         for step in range(steps):
             self._step(step)
             if step % job.validate_every == job.validate_every - 1:
@@ -163,23 +166,23 @@ class Script:
                     break
         self.forward.renew()
 
-    def _call(self, kind: Kind, batch: int) -> tuple[Call, float]:
+    def _call(self, kind: CallSignature, batch: int) -> tuple[Call, float]:
         """Do what the hook around a module does."""
         self._sleep(self.job.loading)
         kind.costs.num_calls += 1
-        position = self.exchanges.next_position(is_training=kind.number == 1)
+        position = self.communicator.next_position(is_training=kind.number == 1)
         self.forward.renew()
         call = Call(self, kind, batch)
-        return call, carry_out(call, position)
+        return call, run_forward(call, position)
 
     @contextmanager
     def _timed(self, account: str) -> Iterator[None]:
-        sheet = self.exchanges.gain.sheet
-        with sheet.also_in(self._kinds[0].costs.laps.accounts), sheet.on(account):
+        breakdown = self.communicator.profiler.breakdown
+        with breakdown.also_record_in(self._kinds[0].costs.call_timer.accounts), breakdown.on(account):
             yield
 
     def _step(self, step: int) -> None:
-        exchanges, weights, divided = self.exchanges, self.optimizer.weights, list[Call]()
+        communicator, weights, divided = self.communicator, self.optimizer.weights, list[Call]()
         weights.grad, own = torch.zeros(self.job.size), torch.zeros(USED)
         for batch in range(step * self.job.accumulation, (step + 1) * self.job.accumulation):
             call, loss = self._call(self._kinds[0], batch)
@@ -188,30 +191,30 @@ class Script:
             if call.sources:
                 divided.append(call)
                 with self._timed("shards"):
-                    own += call.gradient(call.sources.get(exchanges.slot, []), 2)
+                    own += call.gradient(call.sources.get(communicator.slot, []), 2)
                 self._kinds[0].costs.backward += time.monotonic() - began
-                if rows := call.sources.get(exchanges.slot):
-                    exchanges.gain.add_shard(self._kinds[0], len(rows) / ROWS, time.monotonic() - began)
-            elif exchanges.is_exact:
+                if rows := call.sources.get(communicator.slot):
+                    communicator.profiler.add_shard(self._kinds[0], len(rows) / ROWS, time.monotonic() - began)
+            elif communicator.is_exact:
                 weights.grad[:USED] += call.gradient(range(ROWS), 2)
-                exchanges.gain.add_whole_backward(time.monotonic() - began)
-        if any(exchanges.slot in call.sources for call in divided):
+                communicator.profiler.add_replicated_backward(time.monotonic() - began)
+        if any(communicator.slot in call.sources for call in divided):
             self.shared_at.append(step)
         with self._timed("sharing"):
             total = self._add_up(divided, own) if divided else None
         if total is not None:
             weights.grad += total
-            exchanges.drift.see_sum([weights])
+            communicator.drift.record_all_reduce([weights])
         optimizer: Any = self.optimizer
         self.forward.before_step(optimizer)
         optimizer.step()
-        exchanges.gain.steps += 1
-        exchanges.gain.step()
+        communicator.profiler.steps += 1
+        communicator.profiler.step()
         self.forward.after_step(optimizer)
 
     def _add_up(self, calls: list[Call], own: Tensor) -> Tensor | None:
         """Do what `PendingGradients` does."""
-        slot, rows = self.exchanges.slot, dict[int, int]()
+        slot, rows = self.communicator.slot, dict[int, int]()
         for call in calls:
             rows |= {machine: rows.get(machine, 0) + len(each) for machine, each in call.sources.items()}
 
@@ -227,15 +230,15 @@ class Script:
         seconds = 2 * self.job.forward * self.slowness * rows.get(slot, 0) / ROWS
         self._kinds[0].costs.num_sums += 1
         self._kinds[0].costs.gradient_bytes += 4 * self.job.size
-        total = Sum(
+        total = AllReduceRequest(
             name, 1, calls[-1].mark, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )
-        if self.job.streams and (opened := self.exchanges.open_stream(total, 0)) is not None:
+        if self.job.streams and (opened := self.communicator.open_stream(total, 0)) is not None:
             self._sleep(seconds / 4)  # the rest of the backward pass
-            role, vector, link = opened.role(), opened.vector, self.exchanges.link
+            role, vector, link = opened.role(), opened.vector, self.communicator.link
             if role:
                 fill([slot], vector)
                 link.send_progress(total.size)
             if role == "" or (role and link.progress(waits=True) == total.size):
                 return vector
-        return self.exchanges.add_up(total)
+        return self.communicator.all_reduce(total)

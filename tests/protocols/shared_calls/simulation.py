@@ -24,25 +24,25 @@ from torch import Tensor
 
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.daemon.shared_calls.log_store import LogStore
-from grapevine.protocols.shared_calls.leader import Options
-from grapevine.protocols.shared_calls.log import MAX_BYTES, Log
-from grapevine.protocols.shared_calls.member import Download, Member, Reduce, Reply, Saved
+from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.log import MAX_BYTES, ReplicatedLog
+from grapevine.protocols.shared_calls.member import DownloadState, Member, ReplyToScript, StartAllReduce, StateSaved
 from grapevine.protocols.shared_calls.messages import (
     FAILED,
-    Ask,
     Message,
+    PeerStatus,
     Position,
     Probe,
-    Progress,
-    Status,
+    ScriptRequest,
+    StreamProgress,
     decode,
     encode,
 )
-from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, Record, key_of
-from grapevine.protocols.shared_calls.replica import Replica
+from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, LogRecord, key_of
+from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.protocols.shared_calls.routes import role_of
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.exchanges import Exchanges, Needless
+from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
 from grapevine.script.shared_calls.recovery import fast_forward
 from grapevine.script.state import variables
 from tests.protocols.shared_calls.script import ROWS, Job, Script, read_state, restore_state
@@ -70,7 +70,7 @@ class Simulation(io.TextIOBase):
         self.stalled: dict[frozenset[int], float] = {}
         self.cut: dict[frozenset[int], float] = {}
         self.posted: dict[tuple[int, int], Tensor | None] = {}
-        self.checkpoints: dict[int, tuple[Saved, list[Record], bytes]] = {}
+        self.checkpoints: dict[int, tuple[StateSaved, list[LogRecord], bytes]] = {}
         self.checkpoint_seconds = 0.0
         self.is_restarting = True  # no process runs, but one will start
         self._events: list[tuple[float, int, Callable[[], object]]] = []
@@ -98,7 +98,7 @@ class Simulation(io.TextIOBase):
             self.running[slot], self.is_restarting = process, False
             self.processes.append(process)
             if machine is not None:
-                process.exchanges.gain.num_local = self.running[machine].exchanges.gain.num_local = 2
+                process.communicator.profiler.num_local = self.running[machine].communicator.profiler.num_local = 2
             if self.checkpoint_seconds and machine is None:
                 process.use_checkpoints()
             self.connect()
@@ -152,13 +152,13 @@ class Process:
         self.began_at = self.trained_at = simulation.now
         self.member = Member(
             slot,
-            Options(min_machines),
+            LeaderOptions(min_machines),
             host=machine,
             is_secondary=slot != machine,
-            replica=Replica(
-                Log(LogStore(), tail_bytes=20_000)
+            replica=LogReplica(
+                ReplicatedLog(LogStore(), tail_bytes=20_000)
                 if simulation.log_bytes == MAX_BYTES
-                else Log(max_bytes=simulation.log_bytes)  # as with a full disk
+                else ReplicatedLog(max_bytes=simulation.log_bytes)  # as with a full disk
             ),
         )
         self.links: dict[int, _Link] = {}
@@ -167,9 +167,9 @@ class Process:
         self.num_messages = Counter[int]()  # that it has sent or received in each step
         self.state = b""
         self.thread = greenlet(self._run)
-        self.exchanges = Exchanges(self, slot)  # type: ignore[arg-type]
-        self.script = Script(simulation.job, self.exchanges, self._sleep)
-        self.exchanges.on_reply, self.exchanges.on_behind = self._see_reply, self.script.forward.begin
+        self.communicator = Communicator(self, slot)  # type: ignore[arg-type]
+        self.script = Script(simulation.job, self.communicator, self._sleep)
+        self.communicator.on_reply, self.communicator.on_fast_forward = self._see_reply, self.script.forward.begin
         self._simulation = simulation
         self._replies: deque[bytes] = deque()
         self._is_waiting = False
@@ -190,7 +190,7 @@ class Process:
             self.member.resume(saved.facts, saved.frontier, saved.offer.position, str(file))
         simulation.at(simulation.now + simulation.checkpoint_seconds, self.member.request_state)
 
-    def _save(self, saved: Saved) -> None:
+    def _save(self, saved: StateSaved) -> None:
         simulation = self._simulation
         if not (saved.offer.is_final or self.member.log.forgotten):
             records = [each for each in self.member.log.after(()) if each.key <= key_of(saved.frontier)]
@@ -200,7 +200,7 @@ class Process:
 
     def describe(self) -> str:
         status = self.member.status
-        return f"{self.slot} at {self.exchanges.position}: {self.outcome or status._replace(costs={})}"
+        return f"{self.slot} at {self.communicator.position}: {self.outcome or status._replace(costs={})}"
 
     # the script
 
@@ -208,18 +208,18 @@ class Process:
         try:
             self.script.train(self._simulation.job.steps)
             self.trained_at = self._simulation.now
-            with suppress(Needless):
+            with suppress(PeerNotNeeded):
                 self.script.forward.finish()
-            self.end("right" if self.exchanges.is_exact else "without weights")
-        except Needless:
+            self.end("right" if self.communicator.is_exact else "without weights")
+        except PeerNotNeeded:
             self.end("needless")
         except ClusterError as error:
             self.end(str(error))
 
     def _see_reply(self) -> None:
-        if self.slot != self.machine and not self.exchanges.link.is_open:
-            raise Needless(0)
-        self.script.forward.see_reply()
+        if self.slot != self.machine and not self.communicator.link.is_open:
+            raise PeerNotNeeded(0)
+        self.script.forward.handle_reply()
 
     def resume(self) -> None:
         if self._simulation.now < (until := max(self.paused_until.values())):
@@ -257,10 +257,12 @@ class Process:
         simulation.note(f"{self.slot} ends: {outcome}")
         others = [each for each in simulation.running.values() if self.reaches(each) and each is not self]
         # The others may rely on a machine that still trains, although that one can be lost too.
-        is_last = not any(each.exchanges.is_exact and not each.member.status.has_ended for each in others)
+        is_last = not any(each.communicator.is_exact and not each.member.status.has_ended for each in others)
         for other in others:
             if min(each.member.status.position for each in (self, other)) and self._is_steady(other):
-                self.had_donor |= other.exchanges.is_exact and other.exchanges.position >= self.exchanges.position
+                self.had_donor |= (
+                    other.communicator.is_exact and other.communicator.position >= self.communicator.position
+                )
                 other.had_donor |= outcome == "right" and is_last
         self._leave(is_silent=outcome == "killed")
         del simulation.running[self.slot]
@@ -278,7 +280,7 @@ class Process:
     def _leave(self, *, is_silent: bool = False) -> None:
         if not is_silent and self.links:
             self.member.leave(self._simulation.now)
-            self._carry_out()
+            self._run_forward()
         for link in self.links.values():
             link.send(partial(link.peer.unlink, self.slot, self))
 
@@ -286,11 +288,11 @@ class Process:
 
     @property
     def _is_open(self) -> bool:
-        return not self.outcome and self.exchanges.link.is_open
+        return not self.outcome and self.communicator.link.is_open
 
     def reaches(self, other: Process) -> bool:
         is_linked = other.slot in self.links and self.links[other.slot].peer is other
-        return other is self or (is_linked and other.exchanges.link.is_open and self.exchanges.link.is_open)
+        return other is self or (is_linked and other.communicator.link.is_open and self.communicator.link.is_open)
 
     def link(self, peer: Process) -> None:
         if self._is_open and peer._is_open:
@@ -312,7 +314,7 @@ class Process:
             return
         while self._events and self._is_open:
             self._events.popleft()()
-            self._carry_out()
+            self._run_forward()
 
     def receive(self, sender: Process, message: Message) -> None:
         if sender.slot in self.links and self.links[sender.slot].peer is sender:
@@ -320,11 +322,11 @@ class Process:
 
     def _ask(self, data: bytes) -> None:
         ask = decode(data)
-        if isinstance(ask, Progress):
+        if isinstance(ask, StreamProgress):
             if self._stream is not None:
                 self._simulation.posted.setdefault((self._stream, self.slot), self._vector.clone())
             return
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, ScriptRequest)
         if ask.vector:
             self._vector = map_vector(Path(ask.vector), Path(ask.vector).stat().st_size // 4)
         if ask.saved:
@@ -339,7 +341,7 @@ class Process:
             self.member.peers.delay = 2 * self._simulation.delay
             self.member.tick(self._simulation.now)
 
-    def _carry_out(self) -> None:
+    def _run_forward(self) -> None:
         member, simulation = self.member, self._simulation
         self.member.trim()
         messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
@@ -348,20 +350,20 @@ class Process:
                 link.send_message(message)
         for action in actions:
             match action:
-                case Reduce():
+                case StartAllReduce():
                     self._reduce(action)
-                case Download(donor):
+                case DownloadState(donor):
                     seconds = simulation.random.choice((0.01, 0.1, 1.0))
                     simulation.at(simulation.now + seconds, partial(self.handle, partial(self._download, donor)))
-                case Reply():
+                case ReplyToScript():
                     self._reply(action)
-                case Saved():
+                case StateSaved():
                     self._save(action)
         if self._tick_at < 0 or member.next_at < self._tick_at:
             self._tick_at = max(member.next_at, simulation.now + 0.001)
             simulation.at(self._tick_at, partial(self.handle, partial(self._tick, self._tick_at)))
 
-    def _reply(self, reply: Reply) -> None:
+    def _reply(self, reply: ReplyToScript) -> None:
         total = None if reply.sum_at is None else self._sums.get(reply.sum_at)
         has_vector = total is not None and total.numel() <= self._vector.numel()
         if total is not None and has_vector:
@@ -374,7 +376,7 @@ class Process:
             self._is_waiting = False
             self._simulation.at(self._simulation.now + 1e-4, self.resume)
 
-    def _reduce(self, reduce: Reduce) -> None:
+    def _reduce(self, reduce: StartAllReduce) -> None:
         """As in the transport, only the serial number identifies an all-reduce, and it must grow."""
         simulation, close = self._simulation, reduce.close
         is_able = reduce.can_take_part and close.step > self._serial
@@ -399,7 +401,7 @@ class Process:
                 simulation.posted.setdefault((close.step, self.slot), None)
                 if not has_failed:
                     self._vector[: close.size[0]] = self._sums.pop(reduce.position)
-                self._write(Progress(FAILED if has_failed else close.size[0]))
+                self._write(StreamProgress(FAILED if has_failed else close.size[0]))
             self.member.peers.num_transfers -= 1
             self.member.reduced(reduce.position, simulation.now)
 
@@ -426,9 +428,9 @@ class _Link:
 
     def send_message(self, message: Message) -> None:
         for end in (self._sender, self.peer):
-            end.num_messages[end.exchanges.gain.steps] += 1
+            end.num_messages[end.communicator.profiler.steps] += 1
         seconds = BYTE_SECONDS * len(getattr(message, "data", b""))
-        if not isinstance(message, Status | Probe):  # these are most of the messages and of the bytes
+        if not isinstance(message, PeerStatus | Probe):  # these are most of the messages and of the bytes
             if self._simulation.trace is not None:
                 self._simulation.note(f"{self._sender.slot} > {self.peer.slot} {_short(message)}")
             message = decode(encode(message))
@@ -453,7 +455,7 @@ def control_messages(machines: int) -> float:
 
 
 def _short(message: Any) -> str:
-    if type(message).__name__ == "Result":
+    if type(message).__name__ == "NewEntry":
         message = decode(message.data)
     names = ("position", "after", "frontier", "division", "shards", "sources", "teams", "num_bytes", "is_final")
     return " ".join(

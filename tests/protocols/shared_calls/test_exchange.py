@@ -10,17 +10,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from grapevine.protocols.shared_calls.exchange import GRACE, Exchange, is_valid
+from grapevine.protocols.shared_calls.exchange import GRACE, ShardCollector, is_valid
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.leader import Leader, Options
+from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
 from grapevine.protocols.shared_calls.messages import (
-    Compute,
-    Division,
-    Entry,
+    ComputeShards,
+    LogEntry,
     Message,
-    Plan,
-    Shards,
-    Status,
+    PeerStatus,
+    ShardingPlan,
+    ShardReport,
+    ShardSizes,
     join,
     split,
 )
@@ -29,20 +29,22 @@ RIGHT, WRONG = Fingerprint(weights=(1.0,)), Fingerprint(weights=(2.0,))
 EQUAL = {0: 4, 1: 4, 2: 4}
 
 
-def computed(division: Division, shards: Collection[int], mark: Fingerprint = RIGHT, *, is_sum: bool = False) -> Shards:
+def computed(
+    division: ShardSizes, shards: Collection[int], mark: Fingerprint = RIGHT, *, is_sum: bool = False
+) -> ShardReport:
     """A sum counts how often it contains each shard."""
     vector = np.array([shard in shards for shard in range(8)], np.float32)
     data = vector.tobytes() * bool(shards) if is_sum else join(bytes([shard, mark == RIGHT]) for shard in shards)
-    return Shards((1, 0), "call", mark, 0, division, tuple(shards), 8 * is_sum, seconds=1.0, data=data)
+    return ShardReport((1, 0), "call", mark, 0, division, tuple(shards), 8 * is_sum, seconds=1.0, data=data)
 
 
 def decide(
-    first: Mapping[int, Shards], *, nan: Collection[int] = (), lost: Collection[int] = ()
-) -> tuple[Entry, Exchange]:
+    first: Mapping[int, ShardReport], *, nan: Collection[int] = (), lost: Collection[int] = ()
+) -> tuple[LogEntry, ShardCollector]:
     """nan: the machines whose shards are not finite. lost: those that do not answer a request."""
-    exchange = Exchange(1.0, 0.0)
+    exchange = ShardCollector(1.0, 0.0)
 
-    def add(machine: int, shards: Shards) -> None:
+    def add(machine: int, shards: ShardReport) -> None:
         assert is_valid(shards)
         exchange.add(machine, shards._replace(is_finite=machine not in nan or not shards.shards), 0.0)
 
@@ -72,7 +74,7 @@ divisions = st.dictionaries(machines, st.integers(1, 9), min_size=1)
     st.booleans(),
 )
 def test_an_entry_contains_each_shard_exactly_once(
-    new: Division, old: Division, has_new_plan: dict[int, bool], nan: set[int], lost: set[int], is_sum: bool
+    new: ShardSizes, old: ShardSizes, has_new_plan: dict[int, bool], nan: set[int], lost: set[int], is_sum: bool
 ) -> None:
     plans = {machine: new if is_new else old for machine, is_new in has_new_plan.items()}
     first = {machine: computed(plan, {machine} & plan.keys(), is_sum=is_sum) for machine, plan in plans.items()}
@@ -110,7 +112,7 @@ def test_nan_is_a_fault_only_if_another_machine_gets_none(nan: set[int], faulty:
 
 
 def test_a_machine_is_late_some_time_after_the_first_shard() -> None:
-    exchange = Exchange(1.0, 0.0)
+    exchange = ShardCollector(1.0, 0.0)
     exchange.add(0, computed(EQUAL, [0]), 2.0)
     assert exchange.awaited() == {1, 2}
     assert exchange.deadline(1, 0.25) == 2.0 + GRACE + 0.25
@@ -141,18 +143,18 @@ def test_a_fingerprint_agrees_with_its_copy(values: tuple[float, ...], tolerance
 
 
 def test_further_processes_do_not_outvote_the_first_one() -> None:
-    exchange = Exchange(1.0, 0.0)
+    exchange = ShardCollector(1.0, 0.0)
     for machine, mark in enumerate((RIGHT, WRONG, WRONG)):
         exchange.add(machine, computed(EQUAL, [machine], mark), 0.0)
-    statuses = {machine: Status(is_secondary=machine > 0) for machine in EQUAL}
+    statuses = {machine: PeerStatus(is_secondary=machine > 0) for machine in EQUAL}
     assert [(machine, each.shards) for machine, each in exchange.assign(statuses, 0.0)] == [(0, (0, 1, 2))]
 
 
 @pytest.mark.parametrize("lacks_memory", [False, True])
 def test_a_secondary_computes_the_rows_of_its_first_process_only_if_that_lacks_memory(lacks_memory: bool) -> None:
     sent, division = list[tuple[int, Message]](), {0: 4, 1: 4}
-    leader = Leader(0, Options(), lambda machine, message: sent.append((machine, message)))
-    leader.follow(Plan({0: {0: 1.0, 1: 1.0}}))
+    leader = Leader(0, LeaderOptions(), lambda machine, message: sent.append((machine, message)))
+    leader.follow(ShardingPlan({0: {0: 1.0, 1: 1.0}}))
     leader.add(1, computed(division, [1]), 0.0)
-    leader.proceed({0: Status((1, 0), lacks_memory=lacks_memory), 1: Status((1, 0), is_secondary=True)}, 0.0)
-    assert sent == [(1, Compute((1, 0), division, (1, 0)))] * lacks_memory
+    leader.proceed({0: PeerStatus((1, 0), lacks_memory=lacks_memory), 1: PeerStatus((1, 0), is_secondary=True)}, 0.0)
+    assert sent == [(1, ComputeShards((1, 0), division, (1, 0)))] * lacks_memory

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from grapevine.script.shared_calls.exchanges import NO_WEIGHTS
+from grapevine.script.shared_calls.communicator import NO_WEIGHTS
 from tests.protocols.shared_calls.schedule import (
     LARGE,
     Fault,

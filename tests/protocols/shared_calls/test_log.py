@@ -13,34 +13,34 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grapevine.daemon.shared_calls.log_store import LogStore, is_in_memory
-from grapevine.protocols.shared_calls.log import NUM_NEWEST, Log
-from grapevine.protocols.shared_calls.messages import Entry, Message, Position, Status, decode, encode, join
+from grapevine.protocols.shared_calls.log import NUM_NEWEST, ReplicatedLog
+from grapevine.protocols.shared_calls.messages import LogEntry, Message, PeerStatus, Position, decode, encode, join
 from grapevine.protocols.shared_calls.records import BATCH_BYTES, READS, key_of, position_of
-from grapevine.protocols.shared_calls.replica import Replica
+from grapevine.protocols.shared_calls.replica import LogReplica
 
 BRIEF = join([join([b"description", b"loss"])])
 
 
-def results(position: Position, size: int = 10_000) -> Entry:
-    return Entry(position, "call", seconds=0.5, gap=1.0, data=join([join([b"description", b"loss", bytes(size)])]))
+def results(position: Position, size: int = 10_000) -> LogEntry:
+    return LogEntry(position, "call", seconds=0.5, gap=1.0, data=join([join([b"description", b"loss", bytes(size)])]))
 
 
-def total(position: Position, size: int = 10_000) -> Entry:
-    return Entry(position, "sum", is_sum=True, data=bytes(size))
+def total(position: Position, size: int = 10_000) -> LogEntry:
+    return LogEntry(position, "sum", is_sum=True, data=bytes(size))
 
 
-def calls(first: int, last: int, size: int = 10_000) -> list[Entry]:
+def calls(first: int, last: int, size: int = 10_000) -> list[LogEntry]:
     return [results((call, 0), size) for call in range(first, last + 1)]
 
 
-def fill(log: Log, entries: Iterable[Entry]) -> Log:
+def fill(log: ReplicatedLog, entries: Iterable[LogEntry]) -> ReplicatedLog:
     for entry in entries:
         log.add(entry)
         log.trim(entry.position)
     return log
 
 
-def content(log: Log) -> list[Message]:
+def content(log: ReplicatedLog) -> list[Message]:
     return [decode(each.encoded) for each in log.after(())]
 
 
@@ -51,7 +51,7 @@ def test_keys_sort_like_positions(positions: list[Position]) -> None:
 
 def test_a_long_log_is_complete_with_little_memory_and_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    log = fill(Log(LogStore(), tail_bytes=50_000), entries := calls(1, 300))
+    log = fill(ReplicatedLog(LogStore(), tail_bytes=50_000), entries := calls(1, 300))
     assert content(log) == entries
     assert log.num_bytes <= 50_000
     assert (log.get((7, 0)), log.get((7, 1))) == (entries[6], None)
@@ -66,15 +66,15 @@ def test_the_store_avoids_a_folder_in_memory(tmp_path: Path, monkeypatch: pytest
 
 
 def test_only_old_large_values_expire() -> None:
-    labels = Entry((1, 1), "batches", data=join([join([b"", bytes(16_000)])]))
+    labels = LogEntry((1, 1), "batches", data=join([join([b"", bytes(16_000)])]))
     kept = [results((1, 0))._replace(name=READS), labels, results((1, 2))]
-    found = content(fill(Log(LogStore(100_000), tail_bytes=0), [*kept, *calls(2, 100)]))
+    found = content(fill(ReplicatedLog(LogStore(100_000), tail_bytes=0), [*kept, *calls(2, 100)]))
     assert found[:4] == [*kept, results((2, 0))._replace(data=BRIEF)]
     assert found[-10:] == calls(91, 100)
 
 
 def test_entries_after_a_hole_wait_in_memory() -> None:
-    log = Log(LogStore(), tail_bytes=0)
+    log = ReplicatedLog(LogStore(), tail_bytes=0)
     for entry in calls(10, 20):
         log.add(entry)
         log.trim(())
@@ -83,18 +83,18 @@ def test_entries_after_a_hole_wait_in_memory() -> None:
 
 def test_the_logs_of_a_daemon_store_and_fetch_each_entry_once() -> None:
     store = LogStore()
-    first, second, late = (Log(store, tail_bytes=size) for size in (50_000, 100_000, 100_000))
+    first, second, late = (ReplicatedLog(store, tail_bytes=size) for size in (50_000, 100_000, 100_000))
     for entry in calls(1, 50):
         fill(second, [entry._replace(gap=9.0)])
         fill(first, [entry])
     assert content(first) == calls(1, 50)
     assert content(second)[:30] == calls(1, 30)
-    assert Replica(late).fetch({0: Status(frontier=(50, 0))}, (1, 0)) == (0, ((46, 0),))
+    assert LogReplica(late).fetch({0: PeerStatus(frontier=(50, 0))}, (1, 0)) == (0, ((46, 0),))
     assert content(late) == calls(1, 46)
 
 
 def test_a_disk_that_is_full_for_a_while_loses_nothing(capfd: pytest.CaptureFixture[str]) -> None:
-    log = fill(Log(store := LogStore(), tail_bytes=50_000), calls(1, 20))
+    log = fill(ReplicatedLog(store := LogStore(), tail_bytes=50_000), calls(1, 20))
     store._database.execute("PRAGMA max_page_count = 1")  # SQLite now reports a full disk
     assert fill(log, calls(21, 60)).num_bytes > 300_000
     store._database.execute("PRAGMA max_page_count = 100000")
@@ -104,7 +104,7 @@ def test_a_disk_that_is_full_for_a_while_loses_nothing(capfd: pytest.CaptureFixt
 
 
 def test_the_store_leaves_space_for_the_script_and_never_has_a_hole(monkeypatch: pytest.MonkeyPatch) -> None:
-    log = Log(store := LogStore(), max_bytes=50_000)
+    log = ReplicatedLog(store := LogStore(), max_bytes=50_000)
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 30))
         assert fill(log, calls(1, 200)).forgotten
@@ -113,42 +113,44 @@ def test_the_store_leaves_space_for_the_script_and_never_has_a_hole(monkeypatch:
 
 
 def test_an_unreadable_store_is_reported_as_a_lost_log() -> None:
-    replica = filled(20, Log(store := LogStore(), tail_bytes=0))
+    replica = filled(20, ReplicatedLog(store := LogStore(), tail_bytes=0))
     store._database.close()
     assert replica.serve(()).is_lost
 
 
 def test_a_full_log_drops_sums_then_training_results_then_evaluations_then_entries() -> None:
     entries = [results((1, 2), 20_000), results((2, 0), 20_000), total((2, 1), 20_000)]
-    log, losses = fill(Log(max_bytes=100_000), entries), list[Position]()
+    log, losses = fill(ReplicatedLog(max_bytes=100_000), entries), list[Position]()
     for call in range(3, 250):
-        fill(log, [Entry((call, 0), "tiny")])
+        fill(log, [LogEntry((call, 0), "tiny")])
         losses += [each.position for each in entries if log.get(each.position) != each and each.position not in losses]
     assert losses == [(2, 1), (2, 0), (1, 2)]
     assert log.forgotten >= (2, 1)
 
 
 def test_a_full_log_keeps_the_newest_entries_complete() -> None:
-    log, entries = Log(max_bytes=20_000), [total((call, 1), 15_000) for call in range(1, 50)]
+    log, entries = ReplicatedLog(max_bytes=20_000), [total((call, 1), 15_000) for call in range(1, 50)]
     for count, entry in enumerate(entries, 1):
         fill(log, [entry])
         assert all(log.get(each.position) == each for each in entries[:count][-NUM_NEWEST:])
 
 
 def test_the_first_entry_at_a_position_stays() -> None:
-    log = fill(Log(LogStore(), tail_bytes=0), [*calls(1, 9), total((1, 0)), total((9, 0))])
+    log = fill(ReplicatedLog(LogStore(), tail_bytes=0), [*calls(1, 9), total((1, 0)), total((9, 0))])
     assert content(log) == calls(1, 9)
 
 
-def filled(count: int, log: Log | None = None) -> Replica:
-    replica = Replica(fill(log or Log(LogStore(), tail_bytes=BATCH_BYTES), calls(1, count, BATCH_BYTES // 4)))
-    replica.pass_by((count, 1))
+def filled(count: int, log: ReplicatedLog | None = None) -> LogReplica:
+    replica = LogReplica(
+        fill(log or ReplicatedLog(LogStore(), tail_bytes=BATCH_BYTES), calls(1, count, BATCH_BYTES // 4))
+    )
+    replica.advance_to((count, 1))
     return replica
 
 
 def test_a_replica_fetches_a_log_in_batches() -> None:
-    source, replica, count = filled(20), Replica(), 0
-    while (request := replica.fetch({7: Status(frontier=source.frontier)}, (1, 0))) is not None:
+    source, replica, count = filled(20), LogReplica(), 0
+    while (request := replica.fetch({7: PeerStatus(frontier=source.frontier)}, (1, 0))) is not None:
         replica.extend(7, source.serve(request[1].after))
         count += 1
     assert 4 <= count <= 6
@@ -157,8 +159,8 @@ def test_a_replica_fetches_a_log_in_batches() -> None:
 
 
 def test_a_replica_notices_that_its_source_has_forgotten_entries() -> None:
-    source, replica = filled(20, Log(max_bytes=BATCH_BYTES // 2)), Replica()
-    assert replica.fetch({7: Status(frontier=source.frontier)}, (1, 0))
+    source, replica = filled(20, ReplicatedLog(max_bytes=BATCH_BYTES // 2)), LogReplica()
+    assert replica.fetch({7: PeerStatus(frontier=source.frontier)}, (1, 0))
     replica.extend(7, source.serve(()))
     assert (replica.is_lost, replica.frontier) == (True, ())
 

@@ -8,49 +8,51 @@ from typing import get_args
 
 import pytest
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls import messages as m
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.leader import Options
+from grapevine.protocols.shared_calls.leader import LeaderOptions
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import PREFIX, Message, decode, encode, join, split
 from tests.wire.fuzzing import mutated
 
 MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
-COSTS = {5: m.Cost(24, 1, 100.0, 3.0, 2.0, 2.0, 10.0, 1e6)}
-ENTRY = m.Entry((2, 0), "call", MARK, {0: 3, 1: 3}, {0: 0, 1: 0}, False, 0.1, 0.2, join([b"a", b"b"]))
-SHARDS = m.Shards((2, 0), "call", MARK, 5, {0: 3, 1: 3}, (1,), seconds=0.1, data=join([b"b"]))
+COSTS = {5: m.CallCost(24, 1, 100.0, 3.0, 2.0, 2.0, 10.0, 1e6)}
+ENTRY = m.LogEntry((2, 0), "call", MARK, {0: 3, 1: 3}, {0: 0, 1: 0}, False, 0.1, 0.2, join([b"a", b"b"]))
+SHARDS = m.ShardReport((2, 0), "call", MARK, 5, {0: 3, 1: 3}, (1,), seconds=0.1, data=join([b"b"]))
 EXAMPLES: list[Message] = [
     ENTRY,
     SHARDS,
     SHARDS._replace(size=2, data=bytes(8)),
     SHARDS._replace(size=1 << 20, data=b""),
-    m.Compute((2, 0), {0: 3, 1: 3}, (0, 1)),
-    m.Progress(-1),
-    m.Result(Close(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)),
+    m.ComputeShards((2, 0), {0: 3, 1: 3}, (0, 1)),
+    m.StreamProgress(-1),
+    m.NewEntry(
+        AllReducePlan(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)
+    ),
     SHARDS._replace(size=1 << 20, is_streamed=True, num_exact=2, group_size=2, data=b""),
     SHARDS._replace(size=1 << 20, is_streamed=True, offer=m.GroupOffer("cpu", "a", items=(("0", "ff"),)), data=b""),
-    m.Result(
-        Close(1, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32"),
+    m.NewEntry(
+        AllReducePlan(1, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32"),
         m.Route({0: 0, 1: 1}, (), True, m.GroupPlan(1, {0: "a", 1: "b"}, (("0", "ff"),))),
         encode(ENTRY),
     ),
-    m.Whole((2, 0), "it has hooks"),
-    m.Heal((2, 0)),
-    m.Mark((2, 0), Fingerprint((0.1,), (1.0,), ((2.0,),))),
-    m.Plan({5: {0: 1.0, 1: 2.0}}, {6: "short"}),
-    m.Status((2, 0), (1, 1), (1, 1), costs=COSTS),
-    m.Status((9, 0), (9, 0), (8, 1), has_ended=True, released=(1,)),
-    m.Fetch((1, 0)),
-    m.Entries((3, 0), False, join([encode(ENTRY)])),
-    m.NeedState((2, 1)),
-    m.Offer((2, 1), 100),
-    m.Fact(1, False, b"order"),
-    m.Measure(True),
+    m.Replicate((2, 0), "it has hooks"),
+    m.BroadcastWeights((2, 0)),
+    m.FingerprintReport((2, 0), Fingerprint((0.1,), (1.0,), ((2.0,),))),
+    m.ShardingPlan({5: {0: 1.0, 1: 2.0}}, {6: "short"}),
+    m.PeerStatus((2, 0), (1, 1), (1, 1), costs=COSTS),
+    m.PeerStatus((9, 0), (9, 0), (8, 1), has_ended=True, released=(1,)),
+    m.FetchEntries((1, 0)),
+    m.FetchedEntries((3, 0), False, join([encode(ENTRY)])),
+    m.StateRequest((2, 1)),
+    m.StateOffer((2, 1), 100),
+    m.SharedValue(1, False, b"order"),
+    m.ProbeRequest(True),
     m.Probe(0, 0.5, bytes(10)),
     m.Notice("a sentence"),
-    m.Ask((2, 0), "entry", costs=COSTS, totals=m.Totals(loss=1.0), data=b"x"),
-    m.View(offer=m.Offer((2, 1), 100), save_after=(1,), data=b"x"),
+    m.ScriptRequest((2, 0), "entry", costs=COSTS, totals=m.ScriptTotals(loss=1.0), data=b"x"),
+    m.DaemonReply(offer=m.StateOffer((2, 1), 100), save_after=(1,), data=b"x"),
 ]
 
 
@@ -67,7 +69,7 @@ def test_a_message_survives_its_encoding(message: Message) -> None:
 def test_a_division_keeps_its_order() -> None:
     owners = random.Random(0).sample(range(40), 40)
     entry = decode(encode(ENTRY._replace(division=dict.fromkeys(owners, 3), sources=dict.fromkeys(owners, 0))))
-    assert isinstance(entry, m.Entry)
+    assert isinstance(entry, m.LogEntry)
     assert [*entry.division] == owners
 
 
@@ -77,7 +79,7 @@ def test_the_entries_in_checkpoints_stay_readable() -> None:
         "000000001040212d431cebe2361a3f22080a020002120206062a080a020002120200003001399a9999999999b93f419a9999999999c93f01000000610100000062"
     )
     assert decode(entry) == ENTRY._replace(is_sum=True)
-    assert decode(bytes.fromhex("ffffffff060000005a040802100178")) == m.Fact(1, True, b"x")
+    assert decode(bytes.fromhex("ffffffff060000005a040802100178")) == m.SharedValue(1, True, b"x")
 
 
 def test_a_notice_can_name_any_file() -> None:
@@ -96,9 +98,9 @@ def test_an_entry_needs_a_source_for_each_shard() -> None:
 
 
 def damaged(message: Message, chance: random.Random) -> bytes:
-    if isinstance(message, m.Result | m.Entries) and chance.random() < 0.5:
+    if isinstance(message, m.NewEntry | m.FetchedEntries) and chance.random() < 0.5:
         entry = damaged(ENTRY, chance)
-        return encode(message._replace(data=entry if isinstance(message, m.Result) else join([entry])))
+        return encode(message._replace(data=entry if isinstance(message, m.NewEntry) else join([entry])))
     data = encode(message)
     if chance.random() < 0.1 or isinstance(message, m.LocalMessage):
         place = chance.randrange(len(data))
@@ -117,17 +119,20 @@ def is_valid(message: Message) -> bool:
 def fuzz(seed: int) -> None:
     """Only `decode` and `receive` may raise, and only ValueError. What a member sends afterwards must be valid."""
     chance, now = random.Random(seed), 0.0
-    member = Member(chance.randrange(2), Options(), host=0)
+    member = Member(chance.randrange(2), LeaderOptions(), host=0)
     peers = [slot for slot in range(3) if slot != member.slot]
     for peer in peers:
         member.link_up(peer, now)
-        member.receive(peer, m.Status((2, 0), costs=COSTS), now)
+        member.receive(peer, m.PeerStatus((2, 0), costs=COSTS), now)
     for _ in range(80):
         now += chance.choice((0.0, 0.01, 0.11))
         if chance.random() < 0.15:
             own = chance.choice(EXAMPLES[1:4])._replace(shards=(member.slot,))  # type: ignore[call-arg]
             is_exact = chance.random() < 0.7
-            member.ask(m.Ask((2, 0), "entry", is_exact=is_exact, costs=COSTS, data=join([encode(own)] * is_exact)), now)
+            member.ask(
+                m.ScriptRequest((2, 0), "entry", is_exact=is_exact, costs=COSTS, data=join([encode(own)] * is_exact)),
+                now,
+            )
         message = chance.choice([*EXAMPLES, *EXAMPLES[1:4], *EXAMPLES[7:8] * 4])
         with suppress(ValueError):
             data = damaged(message, chance) if chance.random() < 0.7 else encode(message)

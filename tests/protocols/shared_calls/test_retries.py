@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from grapevine.protocols.shared_calls.messages import Cost, Plan, Status
-from grapevine.protocols.shared_calls.planning import History, Network, make_plan
+from grapevine.protocols.shared_calls.messages import CallCost, PeerStatus, ShardingPlan
+from grapevine.protocols.shared_calls.planning import NetworkEstimate, PlanHistory, make_plan
 from tests.protocols.shared_calls.schedule import Schedule, check, prepare
 from tests.protocols.shared_calls.script import Job, Script
 from tests.protocols.shared_calls.test_planning import COST, FAST, SLOW
@@ -21,7 +21,9 @@ def test_calls_are_shared_again_soon_after_five_slow_steps(
 ) -> None:
     compute, slow = Script.compute, range(first, first + 5)
     monkeypatch.setattr(
-        Script, "compute", lambda self, passes: compute(self, passes * factor ** (self.exchanges.gain.steps in slow))
+        Script,
+        "compute",
+        lambda self, passes: compute(self, passes * factor ** (self.communicator.profiler.steps in slow)),
     )
     simulation = prepare(Schedule(Job(steps=60, validate_every=99), (1.0, 1.0)))
     simulation.run(200)
@@ -39,7 +41,7 @@ def test_a_resting_process_shares_again_after_it_was_slow(
     monkeypatch: pytest.MonkeyPatch, slots: tuple[int, ...], slow: range, factor: int, loading: float
 ) -> None:
     def compute(self: Script, passes: float, usual: Callable[[Script, float], None] = Script.compute) -> None:
-        usual(self, passes * factor ** (self.exchanges.slot in slots and self.exchanges.gain.steps in slow))
+        usual(self, passes * factor ** (self.communicator.slot in slots and self.communicator.profiler.steps in slow))
 
     monkeypatch.setattr(Script, "compute", compute)
     simulation = prepare(Schedule(Job(steps=200, loading=loading, validate_every=999), (1.0, 1.0), num_copies=1))
@@ -67,7 +69,7 @@ def test_nobody_waits_for_a_process_that_begins_to_rest(monkeypatch: pytest.Monk
         Schedule(Job(steps=40, accumulation=accumulation, validate_every=999), (1.0, 1.0), num_copies=1)
     )
     simulation.run(900)
-    first, copy = (each.exchanges.gain.sheet.read()["waiting"] for each in simulation.processes)
+    first, copy = (each.communicator.profiler.breakdown.read()["waiting"] for each in simulation.processes)
     assert first < 2 < copy
 
 
@@ -76,17 +78,17 @@ def test_the_wait_for_a_straggler_does_not_count_as_the_link(slowness: float) ->
     def link_seconds(slowest: float) -> float:
         simulation = prepare(Schedule(Job(steps=12, validate_every=999), (1.0, 1.0, slowest)))
         simulation.run(200)
-        return simulation.processes[0].exchanges.gain.sheet.read()["link results"]
+        return simulation.processes[0].communicator.profiler.breakdown.read()["link results"]
 
     assert link_seconds(slowness) < 1.5 * link_seconds(1.0)
 
 
-def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[int]:
+def shared_calls(cost: CallCost, num_calls: int, network: NetworkEstimate = FAST) -> list[int]:
     """Return which calls two machines share if their measurements never change."""
-    history = History()
-    plan, shared = Plan(), list[int]()
+    history = PlanHistory()
+    plan, shared = ShardingPlan(), list[int]()
     for number in range(num_calls):
-        status = Status(costs={1: cost._replace(num_laps=5 + number, num_shared=5 + len(shared))})
+        status = PeerStatus(costs={1: cost._replace(num_laps=5 + number, num_shared=5 + len(shared))})
         plan = make_plan({0: status, 1: status}, [0, 1], network, plan, history)
         shared += [number] * bool(plan.teams)
     return shared
@@ -111,7 +113,9 @@ def test_no_whole_call_is_tried_if_a_machine_lacks_the_memory() -> None:
 def test_sharding_ends_if_whole_calls_were_only_slow_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a GPU that a batch does not fill, a shard takes as long as a whole batch."""
     compute = Script.compute
-    monkeypatch.setattr(Script, "compute", lambda self, _: compute(self, 1 if self.exchanges.gain.steps > 1 else 9))
+    monkeypatch.setattr(
+        Script, "compute", lambda self, _: compute(self, 1 if self.communicator.profiler.steps > 1 else 9)
+    )
     simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=0.005))
     simulation.run(200)
     shared = set(simulation.processes[0].script.shared_at)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.leader import Leader, Options
-from grapevine.protocols.shared_calls.messages import Cost, Measure, Message, Result, Shards, Status
+from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
+from grapevine.protocols.shared_calls.messages import CallCost, Message, NewEntry, PeerStatus, ProbeRequest, ShardReport
 from grapevine.protocols.shared_calls.probing import PROBE_BYTES
 
 SIZE = 25_000_000
@@ -25,17 +25,19 @@ SIZE = 25_000_000
 def test_only_a_slow_link_gets_8_bits(host: int, rate: float, delay: float, busy: float, rounds: bool) -> None:
     sent, now, waited = list[Message](), 0.0, 0.0
     leader, cost = (
-        Leader(0, Options(), lambda _, message: sent.append(message)),
-        Cost(64, 1, 1.0, 3.0, gradient_bytes=4 * SIZE),
+        Leader(0, LeaderOptions(), lambda _, message: sent.append(message)),
+        CallCost(64, 1, 1.0, 3.0, gradient_bytes=4 * SIZE),
     )
-    statuses = {slot: Status((5, 0), host=slot * host, costs={1: cost}) for slot in (0, 1)}
+    statuses = {slot: PeerStatus((5, 0), host=slot * host, costs={1: cost}) for slot in (0, 1)}
     leader.make_plan(statuses, now)
-    for request in (each for each in sent if isinstance(each, Measure)):
+    for request in (each for each in sent if isinstance(each, ProbeRequest)):
         waited += busy * request.is_large
         now += delay + (PROBE_BYTES / rate + busy) * request.is_large
         leader.probe(1, waited, now)
     assert now < 1
     for slot in statuses:
-        leader.add(slot, Shards((5, 1), "sum", Fingerprint(), 1, {0: 32, 1: 32}, (slot,), SIZE, may_round=True), now)
+        leader.add(
+            slot, ShardReport((5, 1), "sum", Fingerprint(), 1, {0: 32, 1: 32}, (slot,), SIZE, may_round=True), now
+        )
     leader.proceed(statuses, now)
-    assert {"int8" in each.close for each in sent if isinstance(each, Result) and each.close} == {rounds}
+    assert {"int8" in each.close for each in sent if isinstance(each, NewEntry) and each.close} == {rounds}

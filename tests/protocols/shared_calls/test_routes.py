@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls import routes
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import GroupOffer, GroupPlan, Route, Shards, Status
+from grapevine.protocols.shared_calls.messages import GroupOffer, GroupPlan, PeerStatus, Route, ShardReport
 
-CLOSE = Close(512, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32")
+CLOSE = AllReducePlan(512, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32")
 READY = GroupOffer("cpu", "a", "ready", number=256, size=2)
 HOSTS, ITEMS = {0: "a", 1: "a"}, (("key", "ff"),)
 
 
-def route_for(*offers: GroupOffer | None, close: Close = CLOSE, num_hosts: int = 3) -> Route:
+def route_for(*offers: GroupOffer | None, close: AllReducePlan = CLOSE, num_hosts: int = 3) -> Route:
     received = {
-        slot: Shards((2, 1), "sum", Fingerprint(), is_streamed=True, offer=offer) for slot, offer in enumerate(offers)
+        slot: ShardReport((2, 1), "sum", Fingerprint(), is_streamed=True, offer=offer)
+        for slot, offer in enumerate(offers)
     }
-    route = routes.make_route(close, {slot: Status(host=slot % num_hosts) for slot in range(3)}, received)
+    route = routes.make_route(close, {slot: PeerStatus(host=slot % num_hosts) for slot in range(3)}, received)
     assert routes.is_valid(route, close)
     return route
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from grapevine.protocols.shared_calls.messages import Cost, Plan, Status, StepCost
-from grapevine.protocols.shared_calls.planning import History, make_plan
+from grapevine.protocols.shared_calls.messages import CallCost, PeerStatus, ShardingPlan, StepCost
+from grapevine.protocols.shared_calls.planning import PlanHistory, make_plan
 from grapevine.script.shared_calls.profile.budget import TimeBudget
-from grapevine.script.shared_calls.profile.step_timer import Step, StepTimer, Way
+from grapevine.script.shared_calls.profile.step_timer import StepMode, StepTimer, StepTiming
 from tests.protocols.shared_calls.test_planning import COST, FAST
 
 #: By its own times, sharding this call pays.
@@ -31,22 +31,22 @@ class Run:
     alone: float = 0.5
     replicated: float = 1.1
     catching_up: float = 8.0
-    costs: Mapping[int, Cost] = field(default_factory=lambda: {1: PAYING, 2: PAYING})
+    costs: Mapping[int, CallCost] = field(default_factory=lambda: {1: PAYING, 2: PAYING})
     timer: StepTimer = field(default_factory=lambda: StepTimer(TimeBudget(0.0)))
-    ways: list[Way] = field(default_factory=list)
-    plans: list[Plan] = field(default_factory=list)
+    ways: list[StepMode] = field(default_factory=list)
+    plans: list[ShardingPlan] = field(default_factory=list)
 
     def lost_seconds(self, num_steps: int) -> float:
-        history, plan, lost, missed = History(), Plan(), 0.0, 0.0
+        history, plan, lost, missed = PlanHistory(), ShardingPlan(), 0.0, 0.0
         for number in range(num_steps):
-            way: Way = "sharded" if plan.teams else "replicated" if plan.is_worth else "alone"
+            way: StepMode = "sharded" if plan.teams else "replicated" if plan.is_worth else "alone"
             seconds = self.alone * {"sharded": self.sharded(number), "replicated": self.replicated, "alone": 1}[way]
             missed = missed + 1 if way == "alone" else max(missed - self.catching_up, 0)
             # The estimate of a sharded step is too high, as if the outer module's backward pass belonged to the inner ones.
-            self.timer.add(Step(way, seconds, 1.3 * self.alone if way == "sharded" else seconds))
-            step = self.timer.cost(has_company=True)
+            self.timer.add(StepTiming(way, seconds, 1.3 * self.alone if way == "sharded" else seconds))
+            step = self.timer.cost(has_local_peers=True)
             counts = {"num_laps": step.num_steps, "num_shared": step.num_sharded}
-            first = Status(costs={kind: cost._replace(**counts) for kind, cost in self.costs.items()}, step=step)  # type: ignore[arg-type]
+            first = PeerStatus(costs={kind: cost._replace(**counts) for kind, cost in self.costs.items()}, step=step)  # type: ignore[arg-type]
             statuses = {0: first, 1: first._replace(is_secondary=True)}
             plan = make_plan(statuses, [0, 1] if missed < 3 else [0], FAST, plan, history)
             lost += seconds - self.alone
@@ -61,7 +61,7 @@ def test_sharding_ends_if_the_steps_are_longer_although_each_call_seems_to_pay(a
     run = Run(lambda _: sharded, alone)
     assert run.lost_seconds(round(120 / alone)) < 0.04 * 120, "with the first measurement"
     assert run.ways.count("alone") > 0.7 * len(run.ways)
-    assert run.plans[6] == Plan({}, {1: "short", 2: "short"}, False)
+    assert run.plans[6] == ShardingPlan({}, {1: "short", 2: "short"}, False)
 
 
 @pytest.mark.parametrize("catching_up", [0.0, 1.0])
@@ -86,7 +86,7 @@ def test_sharding_returns_after_a_disturbance(slow: range, num_kinds: int) -> No
 
 
 @pytest.mark.parametrize(("sharded", "way"), [(1.2, "alone"), (0.85, "sharded")])
-def test_sharding_must_beat_one_process_with_all_threads(sharded: float, way: Way) -> None:
+def test_sharding_must_beat_one_process_with_all_threads(sharded: float, way: StepMode) -> None:
     run = Run(lambda _: sharded, alone=0.2, replicated=1.9)
     run.timer.thread_ratio = 2.0
     run.lost_seconds(100)
@@ -107,27 +107,31 @@ def test_the_times_of_the_calls_select_among_them() -> None:
 def test_further_processes_keep_running_only_for_long_evaluations(
     evaluation: float, is_local: bool, is_sharded: bool
 ) -> None:
-    status = Status(costs={1: PAYING._replace(is_in_step=False)}, step=StepCost(num_steps=50, evaluation=evaluation))
-    plan = make_plan({0: status, 1: status._replace(is_secondary=is_local)}, [0, 1], FAST, Plan(), History())
+    status = PeerStatus(
+        costs={1: PAYING._replace(is_in_step=False)}, step=StepCost(num_steps=50, evaluation=evaluation)
+    )
+    plan = make_plan(
+        {0: status, 1: status._replace(is_secondary=is_local)}, [0, 1], FAST, ShardingPlan(), PlanHistory()
+    )
     assert bool(plan.teams) == is_sharded
     assert plan.is_worth == (evaluation == 0.5)
 
 
 def test_evaluations_and_checks_do_not_count_as_slow_steps() -> None:
     timer = StepTimer(TimeBudget(0.0))
-    for step in [Step("sharded", 1.0, 2.0)] * 4 + [
-        Step("sharded", 9.0, 9.0, checks=5.0),
-        Step("sharded", 9.0, 9.0, is_unusual=True),
+    for step in [StepTiming("sharded", 1.0, 2.0)] * 4 + [
+        StepTiming("sharded", 9.0, 9.0, checks=5.0),
+        StepTiming("sharded", 9.0, 9.0, is_unusual=True),
     ] * 5:
         timer.add(step)
-    assert timer.cost(has_company=False)[:2] == (2.0, 1.0)
+    assert timer.cost(has_local_peers=False)[:2] == (2.0, 1.0)
 
 
 def test_one_slow_step_alone_does_not_make_sharding_pay() -> None:
     timer = StepTimer(TimeBudget(0.0))
-    for step in [Step("sharded", 1.2, 1.0)] * 4 + [Step("alone", 3.0, 3.0)] * 2:
+    for step in [StepTiming("sharded", 1.2, 1.0)] * 4 + [StepTiming("alone", 3.0, 3.0)] * 2:
         timer.add(step)
-    assert timer.cost(has_company=True)[:2] == (1.0, 1.2)
+    assert timer.cost(has_local_peers=True)[:2] == (1.0, 1.2)
 
 
 def test_steps_alone_correct_the_estimate_of_the_speedup() -> None:

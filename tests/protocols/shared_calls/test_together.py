@@ -35,7 +35,7 @@ def drift(script: Script, steps: Container[int], amount: float) -> None:
 
     def drifting() -> None:
         step()
-        if script.exchanges.gain.steps in steps:
+        if script.communicator.profiler.steps in steps:
             optimizer.weights[0] += amount
             optimizer.momentum[:USED] += 1
 
@@ -66,9 +66,11 @@ def test_a_call_that_one_machine_refuses_is_whole_on_all(slot: int) -> None:
 
 def test_all_machines_adopt_the_obstacle_that_one_has_found() -> None:
     schedule = Schedule(replace(JOB, is_noisy=True), THREE)
-    simulation = run(schedule, 1, lambda script: script.exchanges.gain.kinds[0].refuse("it mixes rows"), at=1.5)
+    simulation = run(
+        schedule, 1, lambda script: script.communicator.profiler.signatures[0].refuse("it mixes rows"), at=1.5
+    )
     assert_same_figures(simulation)
-    recipes = [each.exchanges.gain.kinds[0].recipe for each in simulation.processes]
+    recipes = [each.communicator.profiler.signatures[0].sharding_spec for each in simulation.processes]
     assert [each and each.obstacle for each in recipes] == ["it mixes rows"] * 3
 
 
@@ -80,7 +82,7 @@ def test_drift_is_healed_again_and_again_without_a_line_or_a_fast_forward(slot: 
     for process in simulation.processes:
         check(simulation, process)
         assert process.script.shared_at[-1] == JOB.steps - 1
-        assert not process.exchanges.status.loaded
+        assert not process.communicator.status.loaded
 
 
 def test_drift_of_any_size_is_healed_after_whole_calls() -> None:

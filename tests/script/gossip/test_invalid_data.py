@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine.channel.gossip import Frozen, Mixed, Weight
+from grapevine.channel.gossip import FrozenWeight, FrozenWeightsFile, MixedModel
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.daemon.gossip.frozen_copy import PIECE_BYTES, FrozenCopy
 from grapevine.daemon.gossip.script_requests import SendFrozen, SendPhase
@@ -67,7 +67,7 @@ def test_invalid_settings_are_not_used(text: str, capfd: pytest.CaptureFixture[s
 )
 def test_invalid_moments_are_not_used(moments: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (gradients := Gradients(Mock(), lambda: 1.0)).register(optimizer := adam())
-    Received(Mixed(moments=as_file(tmp_path, moments))).restore(gradients, is_in_step=True)
+    Received(MixedModel(moments=as_file(tmp_path, moments))).restore(gradients, is_in_step=True)
     check_first_step(optimizer)
     assert "optimizer state could not be restored" in capfd.readouterr().err
 
@@ -78,21 +78,21 @@ def test_an_invalid_copy_of_frozen_weights_is_refused(values: Any, tmp_path: Pat
     frozen.is_whole_process = False
     frozen.describe([model.weight])
     with pytest.raises(ClusterError, match="frozen weight"):
-        daemon.on_frozen(Frozen((0,), as_file(tmp_path, values)))
+        daemon.on_frozen(FrozenWeightsFile((0,), as_file(tmp_path, values)))
     assert not model.bias.any()
 
 
 async def test_a_busy_script_gets_few_and_small_requests_for_frozen_weights() -> None:
-    script, model = Mock(), Mock(frozen=[Weight("w", 0, PIECE_BYTES // 2)] * 100)
+    script, model = Mock(), Mock(frozen=[FrozenWeight("w", 0, PIECE_BYTES // 2)] * 100)
     copy = FrozenCopy(script, Mock(), model, timeout=0)
     for numbers in ((), (0, 0), (0, 1, 2), (100,)):
         assert await copy.answer(SendFrozen(numbers)) is None
     assert not script.send.called
     await asyncio.gather(*(copy.answer(SendFrozen((0, number))) for number in range(1, 100)))
     assert 0 < script.send.call_count < 10
-    script.on_frozen(Frozen((0, 1)))
+    script.on_frozen(FrozenWeightsFile((0, 1)))
     await copy.answer(SendFrozen((99,)))
-    script.send.assert_called_with(Frozen((99,)))
+    script.send.assert_called_with(FrozenWeightsFile((99,)))
 
 
 async def test_the_next_peer_is_asked_if_the_model_of_a_phase_has_nan(monkeypatch: pytest.MonkeyPatch) -> None:

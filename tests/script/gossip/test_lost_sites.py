@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from grapevine.channel.gossip import Averaged
+from grapevine.channel.gossip import MeanReport
 from grapevine.members.absence import Absence
 from grapevine.options.request import ClusterRequest
 from grapevine.script.gossip.outcome import Outcome
@@ -61,9 +61,9 @@ def start_certified(machine: Start, home: Path, site: int, options: str) -> Mach
 def test_which_absences_are_errors(min_peers: int, errors: set[str]) -> None:
     outcome = Outcome(ClusterRequest([], {"partition": "own", "peers": 3, "min_peers": min_peers}))
     causes = "", "absent", "lost", "skipping", "stalled", "ended"
-    ends = {cause: Averaged(missing=(Absence(1, 1.0, 20, cause),)) for cause in causes}
+    ends = {cause: MeanReport(missing=(Absence(1, 1.0, 20, cause),)) for cause in causes}
     assert {cause for cause in causes if outcome.missing_sites(ends[cause])} == errors
-    assert outcome.missing_sites(Averaged(num_lost=1))
+    assert outcome.missing_sites(MeanReport(num_lost=1))
     outcome.end_phase(ends["lost"])
     assert outcome.missing_sites(ends["absent"])
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.script.step_gradients.site_hooks import SiteGradients
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
@@ -49,10 +49,10 @@ class OneSite:
     def allocate(self, num_elements: int) -> Tensor:
         return torch.empty(num_elements)
 
-    def add_up(self, vector: Tensor, own: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, own: Contribution) -> AllReduceResult:
         if vector[: -own.num_exact].any():
             self.gradients.append(vector[: -own.num_exact].clone())
-        return Sum(own.weight, own.present, own.is_finite, "")
+        return AllReduceResult(own.weight, own.present, own.is_finite, "")
 
 
 @pytest.mark.parametrize("style", ["by_hand", "scaler", "hook", "subclass", "wrapper", *OPAQUE])

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from grapevine.channel.gossip import Weight
+from grapevine.channel.gossip import FrozenWeight
 from grapevine.daemon.gossip.frozen_copy import differing
 from grapevine.system.exit_codes import ExitCode
 from tests.conftest import Grapevine
@@ -79,8 +79,8 @@ def start(machine: Start, home: Path, site: int, options: str) -> Machine:
 
 
 def test_only_weights_that_differ_travel_also_if_a_site_has_further_models() -> None:
-    own = [Weight("a", 1, 4), Weight("a", 2, 4), Weight("b", 3, 4), Weight("c", 4, 4)]
-    other = [Weight("d", 1, 4), Weight("a", 2, 4), Weight("a", 5, 4), Weight("b", 3, 4)]
+    own = [FrozenWeight("a", 1, 4), FrozenWeight("a", 2, 4), FrozenWeight("b", 3, 4), FrozenWeight("c", 4, 4)]
+    other = [FrozenWeight("d", 1, 4), FrozenWeight("a", 2, 4), FrozenWeight("a", 5, 4), FrozenWeight("b", 3, 4)]
     assert differing(own, other) == [(0, 2)]
 
 

@@ -23,13 +23,13 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from grapevine.balancing.shards import WHOLE, Part
+from grapevine.balancing.shards import WHOLE, ShardRange
 from grapevine.script.loader.batches import Batches
 
 Loaders = Callable[[], DataLoader[Any]]
 
 SAMPLES = TensorDataset(torch.arange(50))
-PARTS = (Part(0.0, 0.37), Part(0.37, 0.4), Part(0.4, 1.0))
+PARTS = (ShardRange(0.0, 0.37), ShardRange(0.37, 0.4), ShardRange(0.4, 1.0))
 
 
 @dataclass
@@ -49,7 +49,7 @@ class Machine:
 
     part: the machine's part of each batch. batches_per_step: how many batches are accumulated."""
 
-    part: Part = WHOLE
+    part: ShardRange = WHOLE
     batches_per_step: int = 1
     steps: list[Step] = field(default_factory=list)
 
@@ -126,7 +126,7 @@ class Stream(IterableDataset[int]):
 class Loop:
     """A training loop for tests that need more than one loader. begun: how often the cluster was joined."""
 
-    def __init__(self, part: Part = PARTS[0]) -> None:
+    def __init__(self, part: ShardRange = PARTS[0]) -> None:
         self.batches = Batches(7, self.begin)
         self.model = nn.Linear(1, 1)
         self.part = part

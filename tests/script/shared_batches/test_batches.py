@@ -18,7 +18,7 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from grapevine.balancing.shards import WHOLE, Part
+from grapevine.balancing.shards import WHOLE, ShardRange
 from grapevine.launch.tasks import forkserver
 from grapevine.script.loader.batches import take_part
 from grapevine.script.loader.streams import StreamBatch
@@ -230,7 +230,7 @@ def test_batches_that_were_read_before_the_first_step_are_reported() -> None:
 
 
 def test_a_loop_can_divide_its_own_batches() -> None:
-    def train(part: Part) -> list[Any]:
+    def train(part: ShardRange) -> list[Any]:
         loop = Loop(part)
         parts = []
         with loop.batches.active():
@@ -244,7 +244,7 @@ def test_a_loop_can_divide_its_own_batches() -> None:
     def make() -> tuple[Any, ...]:
         return torch.arange(20).view(10, 2), ["a", "b"] * 5, {"x": np.arange(10), "rate": 0.5}, tuple("abcdefghij"), 7
 
-    whole, first, second = (train(part) for part in (WHOLE, Part(0.0, 0.4), Part(0.4, 1.0)))
+    whole, first, second = (train(part) for part in (WHOLE, ShardRange(0.0, 0.4), ShardRange(0.4, 1.0)))
     assert str(whole) == str([make()] * 5)
     assert str(first[:2]) == str(second[:2]) == str([make()] * 2)
     tensor, texts, fields, letters, number = second[2]

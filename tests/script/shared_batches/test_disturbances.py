@@ -13,7 +13,7 @@ from torch.nn.functional import mse_loss
 from torch.nn.utils import clip_grad_norm_  # imported before any hook exists, as many libraries do
 from torch.optim import LBFGS, SGD, Adam, Optimizer
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.script.step_gradients.agreement import MAX_DIFFERENT, NUM_MARKS, Agreement
 from grapevine.script.step_gradients.hooks import Gradients
 from tests.script.shared_batches.two_processes import LocalAdder, Machine, Share, batches, make_model
@@ -77,9 +77,9 @@ def test_each_warning_is_printed_once() -> None:
 class SkippingAdder(LocalAdder):
     """Lets the machine skip each step after the first one."""
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
-        total = super().add_up(vector, contribution)
-        return total if self.num_sums == 1 else Sum(0.0, 0, True, "")
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
+        total = super().all_reduce(vector, contribution)
+        return total if self.num_sums == 1 else AllReduceResult(0.0, 0, True, "")
 
 
 def test_a_skipped_step_changes_neither_weights_nor_buffers() -> None:
@@ -114,10 +114,10 @@ class SlowAdder(LocalAdder):
         super().__init__()
         self.is_waiting, self.is_evaluated = threading.Event(), threading.Event()
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         self.is_waiting.set()
         assert self.is_evaluated.wait(10), "the other thread hangs"
-        return super().add_up(vector, contribution)
+        return super().all_reduce(vector, contribution)
 
 
 def test_another_thread_can_evaluate_and_save_the_model_during_a_sum() -> None:

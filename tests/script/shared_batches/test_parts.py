@@ -14,7 +14,7 @@ from torch.utils.data import (
     TensorDataset,
 )
 
-from grapevine.balancing.shards import Part
+from grapevine.balancing.shards import ShardRange
 from grapevine.script.loader.batches import Batches
 from grapevine.script.step_gradients.hooks import Gradients
 from tests.script.shared_batches.loops import SAMPLES, Loop, numbers, sizes
@@ -30,7 +30,7 @@ def test_a_step_without_a_new_batch_keeps_its_weight() -> None:
 
 
 def test_an_empty_part_has_weight_0_and_one_sample() -> None:
-    loop = Loop(Part(0.5, 0.501))
+    loop = Loop(ShardRange(0.5, 0.501))
     with loop.batches.active():
         for _ in range(2):
             found = [(len(numbers(batch)), loop.batches.samples_of_step()) for batch in DataLoader(SAMPLES, 10)]
@@ -61,7 +61,7 @@ def weights_of_three_batches(after: int, change: Callable[[Batches], object]) ->
 
 
 def test_parts_change_between_two_steps() -> None:
-    weights = weights_of_three_batches(9, lambda batches: batches.use_part(Part(0.0, 0.7), 1))
+    weights = weights_of_three_batches(9, lambda batches: batches.use_part(ShardRange(0.0, 0.7), 1))
     assert weights == [30, 30, 12, 12, 21, 21]
 
 
@@ -81,9 +81,9 @@ def test_a_part_can_begin_later() -> None:
         loader = DataLoader(TensorDataset(torch.arange(120)), 10)
         iterator = iter(loader)
         loop.train(iterator, 4)
-        loop.batches.use_part(Part(0.0, 0.7), 2)
+        loop.batches.use_part(ShardRange(0.0, 0.7), 2)
         assert loop.train(iterator, 4) == [4, 4, 7, 7]
-        loop.batches.use_part(Part(0.0, 0.2), 0)
+        loop.batches.use_part(ShardRange(0.0, 0.2), 0)
         assert loop.train(iterator) == [2] * 4
 
 
@@ -147,7 +147,7 @@ def test_machines_that_count_other_batches_change_their_parts_at_the_same_step()
             iterator = iter(DataLoader(TensorDataset(torch.arange(200)), 10, num_workers=1))
             loop.train(iterator, num_before)
             assert loop.batches.num_ahead == 2
-            loop.batches.use_part(Part(0.0, 0.7), 3)
+            loop.batches.use_part(ShardRange(0.0, 0.7), 3)
             return loop.train(iterator, 5)
 
     assert train(5) == train(11) == [4, 4, 4, 7, 7]
@@ -157,7 +157,7 @@ def test_machines_that_count_other_batches_change_their_parts_at_the_same_step()
 def test_only_batch_norm_needs_two_samples_and_a_sum_counts_the_copy_once(
     norm: Callable[[int], Any], size: int
 ) -> None:
-    batches = Loop(Part(0.0, 0.5)).batches
+    batches = Loop(ShardRange(0.0, 0.5)).batches
     gradients = Gradients(
         LocalAdder(),
         batches.samples_of_step,

@@ -18,7 +18,7 @@ from torch.utils.data import (
     random_split,
 )
 
-from grapevine.balancing.shards import WHOLE, Part
+from grapevine.balancing.shards import WHOLE, ShardRange
 from grapevine.script.loader.batches import Batches, take_part
 from tests.script.shared_batches.loops import (
     PARTS,
@@ -122,7 +122,7 @@ def test_random_numbers_differ_in_steps_and_are_the_same_between_epochs(kind: st
             return map(take_part, torch.arange(50).view(5, 10))
         return islice(DataLoader(SAMPLES, 10), 4 if kind == "break" else None)
 
-    def train(part: Part) -> tuple[list[float], list[float]]:
+    def train(part: ShardRange) -> tuple[list[float], list[float]]:
         loop, inside, between = Loop(part), [], []
         with loop.batches.active():
             for _ in range(3):
@@ -139,7 +139,7 @@ def test_random_numbers_differ_in_steps_and_are_the_same_between_epochs(kind: st
 
 
 def test_machines_augment_their_samples_differently() -> None:
-    def seeds(part: Part) -> list[int]:
+    def seeds(part: ShardRange) -> list[int]:
         loader = DataLoader(Seeds(), 8, num_workers=1)
         return [step.samples[0] for step in Machine(part).train(lambda: loader, num_epochs=2)][-2:]
 
@@ -150,7 +150,7 @@ def test_machines_augment_their_samples_differently() -> None:
 def test_machines_with_the_same_part_have_different_random_numbers() -> None:
     def draw(machine: int) -> float:
         torch.manual_seed(0)
-        batches = Batches(7, lambda: batches.use_part(Part(0.75, 1.0), 0, machine))
+        batches = Batches(7, lambda: batches.use_part(ShardRange(0.75, 1.0), 0, machine))
         with batches.active():
             drawn = [(float(torch.rand(())), batches.samples_of_step()) for _ in DataLoader(SAMPLES, 10)]
         return drawn[-1][0]

@@ -15,7 +15,7 @@ from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import AveragedModel
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.script.shared_batches.shared_loop import MAX_LATE
 from grapevine.script.state.optimizer_state import StateError
 from grapevine.script.step_gradients.hooks import Gradients
@@ -195,11 +195,11 @@ def two_models(adder: LocalAdder) -> tuple[Gradients, list[nn.Linear], list[Opti
 
 def test_a_state_that_arrives_in_the_second_of_two_sums_gets_no_step_of_the_first_optimizer() -> None:
     class Restoring(LocalAdder):
-        def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+        def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
             if not self.num_sums:
-                return super().add_up(vector, contribution)
+                return super().all_reduce(vector, contribution)
             gradients.restore(member.state())
-            return Sum(0.0, 0, True, "")
+            return AllReduceResult(0.0, 0, True, "")
 
     member, wanted, its_optimizers = two_models(LocalAdder())
     gradients, models, optimizers = two_models(Restoring())

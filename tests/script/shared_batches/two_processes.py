@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.optim import Optimizer
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.launch.tasks import forkserver
 from grapevine.script.step_gradients.hooks import Gradients
 
@@ -34,7 +34,7 @@ class GlooAdder:
     def allocate(self, num_elements: int) -> Tensor:
         return torch.zeros(num_elements, dtype=torch.float32, device="cpu")
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         self.contributions.append(contribution)
         with torch.device("cpu"):
             everyone: list[Any] = [None] * dist.get_world_size()
@@ -46,7 +46,7 @@ class GlooAdder:
         present = 0
         for each in everyone:
             present |= each.present
-        return Sum(sum(weights), present, all(each.is_finite for each in everyone), everyone[0].settings)
+        return AllReduceResult(sum(weights), present, all(each.is_finite for each in everyone), everyone[0].settings)
 
 
 class LocalAdder:
@@ -58,9 +58,9 @@ class LocalAdder:
     def allocate(self, num_elements: int) -> Tensor:
         return torch.zeros(num_elements, dtype=torch.float32, device="cpu")
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         self.num_sums += 1
-        return Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
+        return AllReduceResult(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
 
 
 class Machine:

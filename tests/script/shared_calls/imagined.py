@@ -15,11 +15,19 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import Division, Entry, Plan, Position, Shards, View, join
-from grapevine.script.shared_calls.exchanges import Exchanges, Sum
-from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.protocols.shared_calls.messages import (
+    DaemonReply,
+    LogEntry,
+    Position,
+    ShardingPlan,
+    ShardReport,
+    ShardSizes,
+    join,
+)
+from grapevine.script.shared_calls.communicator import AllReduceRequest, Communicator
+from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.profile.budget import TimeBudget
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.group import HostGroup
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 with pytest.MonkeyPatch.context() as patch:
@@ -33,7 +41,7 @@ class _Teams(dict[int, dict[int, float]]):
         return {0: 1.0, 1: 1.0}
 
 
-class Imagined(Exchanges):
+class Imagined(Communicator):
     """This process is machine 0. It also computes what machine 1 would send, as it does if that machine is lost.
 
     num_divided, num_sums: how many calls it has divided, and how many vectors it has added up."""
@@ -42,18 +50,18 @@ class Imagined(Exchanges):
         connection, unused = Pipe()
         unused.close()
         super().__init__(connection, 0)
-        self.link.view = View(Plan(_Teams()))
-        self.gain.min_batch_norm = 16
+        self.link.view = DaemonReply(ShardingPlan(_Teams()))
+        self.profiler.min_batch_norm = 16
         # The load of the computer must not postpone a check.
-        self.gain.timer.budget = TimeBudget(time.monotonic(), math.inf)
+        self.profiler.timer.budget = TimeBudget(time.monotonic(), math.inf)
         self.num_divided = self.num_sums = 0
 
     @property
     def obstacles(self) -> list[str | None]:
         """Of each kind of call, beginning with the first one."""
-        return [kind.recipe and kind.recipe.obstacle for kind in self.gain.kinds]
+        return [kind.sharding_spec and kind.sharding_spec.obstacle for kind in self.profiler.signatures]
 
-    def lookup(self, position: Position, **_: Any) -> Entry | None:
+    def lookup(self, position: Position, **_: Any) -> LogEntry | None:
         return None
 
     def ask(self, *_: Any, **__: Any) -> list[Any]:
@@ -62,16 +70,16 @@ class Imagined(Exchanges):
     def begin(self, *_: Any) -> None:
         pass
 
-    def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | None:
+    def gather(self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]]) -> LogEntry | None:
         data = join([compute(shard, shards.division)[0] for shard in shards.division])
         self.num_divided += 1
         sources = {shard: shard for shard in shards.division}
-        return Entry(shards.position, shards.name, None, shards.division, sources, data=data)
+        return LogEntry(shards.position, shards.name, None, shards.division, sources, data=data)
 
     def veto(self, *_: Any) -> None:
         return None
 
-    def add_up(self, total: Sum) -> Tensor | None:
+    def all_reduce(self, total: AllReduceRequest) -> Tensor | None:
         self.num_sums += 1
         vectors = torch.zeros(2, total.size, dtype=total.dtype, device="cpu")
         for machine in total.rows:
@@ -85,11 +93,11 @@ class Imagined(Exchanges):
 @contextmanager
 def imagined() -> Iterator[Imagined]:
     """Share the calls inside a `with` block."""
-    exchanges = Imagined()
-    hooks = Hooks(lambda: exchanges, Group())
+    communicator = Imagined()
+    hooks = TorchHooks(lambda: communicator, HostGroup())
     try:
         with hooks.active():
-            yield exchanges
+            yield communicator
     finally:
         hooks.parts[1].discard()
-        exchanges.link.close()
+        communicator.link.close()

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.shared_calls.profile.budget import EXPERIMENT_SECONDS, FRACTION, TimeBudget
-from grapevine.script.shared_calls.profile.recipe import KEEPS, MIXES, UNCHECKED
+from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, MIXES_SAMPLES, UNCHECKED
 from tests.ports import free_address
 from tests.script.machines import Start
 from tests.script.scripts.open_end import OpenEnd
@@ -45,7 +45,7 @@ def on_a_budget() -> Iterator[Imagined]:
         patch.setattr(TimeBudget, "lose", lambda *_: None)
         NOW[0] = 0.0
         with imagined() as cluster:
-            cluster.gain.timer.budget = TimeBudget(0.0)
+            cluster.profiler.timer.budget = TimeBudget(0.0)
             yield cluster
 
 
@@ -94,7 +94,7 @@ def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> 
             for step in range(60):
                 if cluster is not None and step:
                     assert cluster.budget.allows(NOW[0])
-                    assert step > 10 or cluster.obstacles == [MIXES, *[UNCHECKED] * 4]
+                    assert step > 10 or cluster.obstacles == [MIXES_SAMPLES, *[UNCHECKED] * 4]
                 NOW[0] += 150.0  # the rest of the step
                 yield next(habits.batches())
 
@@ -103,7 +103,7 @@ def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> 
     expected = train(None)
     with on_a_budget() as cluster:
         assert train(cluster) == pytest.approx(expected, rel=1e-4)
-    assert cluster.obstacles == [MIXES, "", "", "", ""]
+    assert cluster.obstacles == [MIXES_SAMPLES, "", "", "", ""]
     assert cluster.num_divided > 60
 
 
@@ -117,7 +117,7 @@ def caching(self: Any, x: Tensor) -> Any:
     return self.net(x)
 
 
-@pytest.mark.parametrize(("forward", "obstacles"), [(logging, [KEEPS, ""]), (caching, ["", UNCHECKED])])
+@pytest.mark.parametrize(("forward", "obstacles"), [(logging, [HAS_SIDE_EFFECTS, ""]), (caching, ["", UNCHECKED])])
 def test_the_body_of_a_model_is_checked_in_the_second_step_unless_the_model_passes(
     forward: Any, obstacles: list[str]
 ) -> None:
@@ -177,7 +177,7 @@ def test_a_model_that_has_failed_does_not_overdraw_the_budget_for_other_argument
         model(x)
         for _ in range(3):
             model(x, x)
-    assert (cluster.obstacles[:2], cluster.budget.spent) == ([MIXES, UNCHECKED], 0)
+    assert (cluster.obstacles[:2], cluster.budget.spent) == ([MIXES_SAMPLES, UNCHECKED], 0)
 
 
 def test_another_autograd_graph_is_replicated_while_the_budget_is_overdrawn() -> None:

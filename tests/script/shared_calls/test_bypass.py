@@ -9,18 +9,18 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.protocols.shared_calls.messages import Entry, Position, View
-from grapevine.script.shared_calls.profile.bypass import Bypass
-from grapevine.script.shared_calls.profile.step_timer import Step
+from grapevine.protocols.shared_calls.messages import DaemonReply, LogEntry, Position
+from grapevine.script.shared_calls.profile.bypass import BypassPolicy
+from grapevine.script.shared_calls.profile.step_timer import StepTiming
 from tests.script.shared_calls.imagined import imagined
 
-ALONE, SHARDED = Step("alone", 0.1, 0.1), Step("sharded", 0.1, 0.1)
+ALONE, SHARDED = StepTiming("alone", 0.1, 0.1), StepTiming("sharded", 0.1, 0.1)
 
 
 def is_active(
-    steps: Sequence[Step], overhead: float = 0.1, *, is_allowed: bool = True, needs_others: bool = False
+    steps: Sequence[StepTiming], overhead: float = 0.1, *, is_allowed: bool = True, needs_others: bool = False
 ) -> bool:
-    bypass = Bypass()
+    bypass = BypassPolicy()
     bypass.is_allowed = is_allowed
     for step in steps:
         bypass.add(step, overhead * step.seconds, needs_others=needs_others)
@@ -38,7 +38,7 @@ def test_the_bypass_begins_late_and_only_if_it_saves_time() -> None:
 
 
 def test_the_bypass_ends_if_others_may_help_again() -> None:
-    steps, long = [ALONE] * 110, Step("alone", 0.5, 0.5)
+    steps, long = [ALONE] * 110, StepTiming("alone", 0.5, 0.5)
     assert is_active([*steps, long, ALONE])
     assert not is_active(steps + [long] * 6)
     assert not is_active([*steps, ALONE._replace(way="replicated"), ALONE])
@@ -66,12 +66,12 @@ def train() -> list[float]:
 
 
 def test_a_peer_that_follows_bypassed_calls_draws_the_same_random_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    expected, log = train(), dict[Position, Entry]()
+    expected, log = train(), dict[Position, LogEntry]()
 
     def run(*, bypasses: bool) -> list[float]:
         with imagined() as exchanges:
-            exchanges.link.view, exchanges.gain.bypass.is_active = View(), bypasses
-            monkeypatch.setattr(exchanges.gain.bypass, "add", lambda *_, **__: None)
+            exchanges.link.view, exchanges.profiler.bypass.is_active = DaemonReply(), bypasses
+            monkeypatch.setattr(exchanges.profiler.bypass, "add", lambda *_, **__: None)
             if bypasses:
                 monkeypatch.setattr(exchanges, "record", lambda entry: log.setdefault(entry.position, entry))
             monkeypatch.setattr(exchanges, "lookup", lambda position, **_: log.get(position))
@@ -91,7 +91,7 @@ def test_calls_that_only_build_a_model_are_no_steps(uses_backward: bool) -> None
         for _ in range(5):
             loss = model(torch.randn(6, 4)).sum()
             loss.backward() if uses_backward else torch.autograd.grad(loss, [model.weight])
-        assert exchanges.gain.steps == 5
+        assert exchanges.profiler.steps == 5
 
 
 @pytest.mark.parametrize("num_passes", [1, 3])
@@ -107,4 +107,4 @@ def test_steps_count_if_the_first_forward_pass_runs_in_a_closure(num_passes: int
 
         for _ in range(5):
             optimizer.step(closure)
-        assert exchanges.gain.steps == 5
+        assert exchanges.profiler.steps == 5

@@ -16,14 +16,20 @@ import torch
 from torch import nn
 
 import grapevine
-from grapevine.protocols.shared_calls.facts import NUM_TRANSIENT, TRANSIENT, Facts, add_downtime, pack_seconds
-from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, SharedValue
+from grapevine.protocols.shared_calls.shared_values import (
+    NUM_TRANSIENT,
+    TRANSIENT,
+    SharedValues,
+    add_downtime,
+    pack_seconds,
+)
 from grapevine.script.shared_calls import clock
 from grapevine.script.shared_calls.clock import CommonClock
 from grapevine.script.shared_calls.clock_sites import decides
-from grapevine.script.shared_calls.hooks import Hooks
-from grapevine.script.shared_calls.link import Link
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.hooks import TorchHooks
+from grapevine.script.shared_calls.link import DaemonLink
+from grapevine.script.shared_calls.reduction.group import HostGroup
 from tests.script.machines import Start
 from tests.script.shared_calls.test_fast_forward import Logging
 
@@ -94,13 +100,18 @@ def test_only_readings_that_reach_a_decision_are_common(tmp_path: Path, monkeypa
         del sys.modules["helper"]
 
 
-def readings(log: dict[Position, Entry], facts: Facts, *, is_exact: bool = True, is_alone: bool = False) -> list[float]:
+def readings(
+    log: dict[Position, LogEntry], facts: SharedValues, *, is_exact: bool = True, is_alone: bool = False
+) -> list[float]:
     """Return the elapsed times of a peer before each of three steps, and after the fast-forward has ended."""
     exchanges, model, elapsed = Logging(log), nn.Linear(2, 2), list[float]()
     exchanges.is_exact = is_exact
     exchanges.link.view = exchanges.link.view._replace(head=(100,), is_alone=is_alone)
-    hooks = Hooks(lambda: exchanges, Group())
-    with hooks.active(), CommonClock(hooks, lambda key, data: facts.decide(Fact(key, False, data)).data).active():
+    hooks = TorchHooks(lambda: exchanges, HostGroup())
+    with (
+        hooks.active(),
+        CommonClock(hooks, lambda key, data: facts.decide(SharedValue(key, False, data)).data).active(),
+    ):
         start = timeit.default_timer()
         for step in range(4):
             exchanges.is_exact |= step == 3
@@ -113,14 +124,14 @@ def readings(log: dict[Position, Entry], facts: Facts, *, is_exact: bool = True,
 
 
 def test_a_peer_gets_the_readings_of_the_first_one() -> None:
-    facts = Facts()
+    facts = SharedValues()
     first = readings({}, facts)
     assert len(set(first)) == 4
     assert readings({}, facts) == first
 
 
 def test_a_resumed_run_continues_the_logged_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    log, facts, saved = dict[Position, Entry](), Facts(), Facts()
+    log, facts, saved = dict[Position, LogEntry](), SharedValues(), SharedValues()
     first = readings(log, facts)
     for fact in facts:
         if fact.key < TRANSIENT:
@@ -135,25 +146,28 @@ def test_a_resumed_run_continues_the_logged_clock(monkeypatch: pytest.MonkeyPatc
 
 
 def test_after_each_resume_the_clock_fits_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    facts, wall, day, delay = Facts(), time.time, 86400, [0]
+    facts, wall, day, delay = SharedValues(), time.time, 86400, [0]
     monkeypatch.setattr(time, "time", lambda: wall() + delay[0])
     for _ in range(3):
-        hooks = Hooks(lambda: Logging({}), Group())
-        common = CommonClock(hooks, lambda key, data, known=facts: known.decide(Fact(key, False, data)).data)  # type: ignore[misc]
+        hooks = TorchHooks(lambda: Logging({}), HostGroup())
+        common = CommonClock(hooks, lambda key, data, known=facts: known.decide(SharedValue(key, False, data)).data)  # type: ignore[misc]
         with hooks.active():
             assert common.read(sys._getframe()) == pytest.approx(wall() + delay[0], abs=day / 2)
-        saved, facts = add_downtime([*facts], day), Facts()
+        saved, facts = add_downtime([*facts], day), SharedValues()
         for fact in saved:
             facts.decide(fact)
         delay[0] += day
 
 
 def test_a_timeout_does_not_shrink_on_a_peer_that_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    facts, delay = Facts(), [0.0]
+    facts, delay = SharedValues(), [0.0]
     monkeypatch.setattr(clock, "_monotonic", lambda real=time.monotonic: real() + delay[0])
     for is_behind in (False, True):
-        hooks = Hooks(lambda: Logging({}), Group())
-        with hooks.active(), CommonClock(hooks, lambda key, data: facts.decide(Fact(key, False, data)).data).active():
+        hooks = TorchHooks(lambda: Logging({}), HostGroup())
+        with (
+            hooks.active(),
+            CommonClock(hooks, lambda key, data: facts.decide(SharedValue(key, False, data)).data).active(),
+        ):
             assert time.time() > 0
             delay[0] += 5000 * is_behind
             deadline = time.time() + 1000
@@ -162,7 +176,7 @@ def test_a_timeout_does_not_shrink_on_a_peer_that_is_behind(monkeypatch: pytest.
 
 def test_a_loop_that_waits_sends_few_messages() -> None:
     keys, exchanges = list[int](), Logging({})
-    hooks = Hooks(lambda: exchanges, Group())
+    hooks = TorchHooks(lambda: exchanges, HostGroup())
 
     def agree(key: int, data: bytes) -> bytes:
         keys.append(key)
@@ -177,23 +191,23 @@ def test_a_loop_that_waits_sends_few_messages() -> None:
 
 
 def test_a_peer_whose_partners_are_idle_only_logs_its_readings(monkeypatch: pytest.MonkeyPatch) -> None:
-    log, facts = dict[Position, Entry](), Facts()
-    monkeypatch.setattr(Link, "is_due", lambda *_, **__: False)
+    log, facts = dict[Position, LogEntry](), SharedValues()
+    monkeypatch.setattr(DaemonLink, "is_due", lambda *_, **__: False)
     first = readings(log, facts, is_alone=True)
     assert all(fact.key < TRANSIENT for fact in facts)
     assert readings(log, facts, is_exact=False)[:3] == first[:3]
 
 
 def test_readings_do_not_fill_the_memory_for_facts() -> None:
-    facts = Facts()
+    facts = SharedValues()
     for key in (1, *range(TRANSIENT, TRANSIENT + 2 * NUM_TRANSIENT)):
-        facts.decide(Fact(key, False, b"value"))
+        facts.decide(SharedValue(key, False, b"value"))
     assert [1 in facts, TRANSIENT in facts, len([*facts])] == [True, False, 1 + NUM_TRANSIENT]
 
 
 @pytest.mark.parametrize("data", [b"", pack_seconds(float("nan")), pack_seconds(1e308)])
 def test_an_invalid_time_from_a_peer_is_ignored(data: bytes) -> None:
-    hooks = Hooks(lambda: Logging({}), Group())
+    hooks = TorchHooks(lambda: Logging({}), HostGroup())
     with hooks.active():
         assert CommonClock(hooks, lambda *_: data).read(sys._getframe()) == pytest.approx(time.time(), abs=3600)
 

@@ -9,20 +9,20 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.exchanges import Sum
-from grapevine.script.shared_calls.reduction.compressing import MAX_AGE, Compressing
-from grapevine.script.shared_calls.reduction.gradient_layout import Layout
+from grapevine.script.shared_calls.communicator import AllReduceRequest
+from grapevine.script.shared_calls.reduction.compressing import MAX_AGE, GradientCompressor
+from grapevine.script.shared_calls.reduction.gradient_layout import GradientLayout
 from tests.script.shared_calls.imagined import imagined
 
 
 def test_each_phase_has_its_own_residuals_and_lbfgs_has_none() -> None:
     judge, maker = [nn.Parameter(torch.zeros(200, 200))], [nn.Parameter(torch.zeros(3))]
     with imagined() as cluster:
-        cluster.ratio, compressing = 64.0, Compressing(cluster)
+        cluster.ratio, compressing = 64.0, GradientCompressor(cluster)
 
         def after(optimizer: torch.optim.Optimizer) -> object:
-            compressing.see_step(optimizer)
-            return compressing.codec_for(Layout(judge))
+            compressing.record_step(optimizer)
+            return compressing.codec_for(GradientLayout(judge))
 
         first = after(torch.optim.SGD(maker))
         assert after(torch.optim.SGD(judge)) is not first
@@ -40,11 +40,11 @@ def gradients(ratio: float = 64, *, num_parts: int = 1, scales: bool = False, lo
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     scaler = torch.amp.GradScaler("cpu", growth_interval=1, enabled=scales)
 
-    def add_up(total: Sum) -> tuple[Tensor | None, bool]:
+    def all_reduce(total: AllReduceRequest) -> tuple[Tensor | None, bool]:
         total.fill([*total.rows], vector := torch.empty(total.size))
         return None if next(numbers) == lost else vector, True
 
-    with imagined() as cluster, patch.object(cluster, "try_all_reduce", add_up):
+    with imagined() as cluster, patch.object(cluster, "try_all_reduce", all_reduce):
         for step, batch in enumerate(torch.randn(8, 32, 200)):
             cluster.ratio = ratio if step >= 5 else 0  # after the trials
             optimizer.zero_grad()

@@ -11,13 +11,13 @@ import pytest
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from grapevine.script.shared_calls.trials.containers import Containers
-from grapevine.script.shared_calls.trials.watch import Watch
+from grapevine.script.shared_calls.checks.containers import ContainerSnapshot
+from grapevine.script.shared_calls.checks.watch import StateWatcher
 
 
 def test_only_changed_containers_are_named_and_all_get_their_items_back() -> None:
     counter, empty, same, queue = Counter(a=5), dict[str, int](), {"b": 1.5}, deque([1, 2], 2)
-    containers = Containers([counter, empty, same], [queue])
+    containers = ContainerSnapshot([counter, empty, same], [queue])
     same["b"] += 0
     assert not any(containers.changes())
     counter["a"], empty["c"] = 6, 1
@@ -51,7 +51,7 @@ def enable_checkpointing(layer: Any, *, is_reentrant: bool = False, package: str
 )
 def test_enabling_gradient_checkpointing_again_is_no_change(change: Callable[[Any], object], has_changed: bool) -> None:
     enable_checkpointing(layer := nn.Linear(1, 1))
-    watch = Watch([layer])
+    watch = StateWatcher([layer])
     change(layer)
     assert watch.has_changed()
     assert watch.has_changed(may_renew=True) == has_changed

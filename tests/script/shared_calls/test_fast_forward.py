@@ -15,12 +15,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.protocols.shared_calls.messages import Entry, Plan, Position
-from grapevine.script.shared_calls.exchanges import Sum
-from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, ShardingPlan
+from grapevine.script.shared_calls.communicator import AllReduceRequest
+from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.recovery import fast_forward, state
-from grapevine.script.shared_calls.reduction.group import Group
-from grapevine.script.shared_calls.tensors.trees import take_apart
+from grapevine.script.shared_calls.reduction.group import HostGroup
+from grapevine.script.shared_calls.tensors.trees import flatten_tree
 from tests.script.shared_calls.imagined import Imagined
 
 #: The results of the model are too large for the log.
@@ -32,27 +32,27 @@ VIEWS = {"view", "as_strided", "expand", "detach", "alias", "empty_strided", "re
 class Logging(Imagined):
     """It writes a log, or fast-forwards through that of an earlier run."""
 
-    def __init__(self, log: dict[Position, Entry]) -> None:
+    def __init__(self, log: dict[Position, LogEntry]) -> None:
         super().__init__()
         self.log, self.saved = log, ""
 
-    def lookup(self, position: Position, **_: Any) -> Entry | None:
+    def lookup(self, position: Position, **_: Any) -> LogEntry | None:
         return None if self.is_exact else self.log.get(position)
 
-    def lookup_reads(self) -> Entry | None:
+    def lookup_reads(self) -> LogEntry | None:
         return self.lookup(self.reads_position)
 
-    def record(self, entry: Entry) -> None:
+    def record(self, entry: LogEntry) -> None:
         self.log.setdefault(entry.position, entry)
 
-    def gather(self, *args: Any) -> Entry | None:
+    def gather(self, *args: Any) -> LogEntry | None:
         entry = super().gather(*args)
         assert entry is not None
         self.record(entry)
         return entry
 
-    def add_up(self, total: Sum) -> Tensor | None:
-        return super().add_up(total) if self.is_exact else None
+    def all_reduce(self, total: AllReduceRequest) -> Tensor | None:
+        return super().all_reduce(total) if self.is_exact else None
 
     def ask(self, *_: Any, **options: Any) -> list[Any]:
         self.saved = options.get("saved", self.saved)
@@ -159,13 +159,13 @@ def resume(way: str, *, is_sharded: bool, profiler: Any = None) -> list[Any]:
         first.link.view = first.link.view._replace(save_after=() if number == SAVED else None)
 
     def run(exchanges: Logging, *arguments: Any) -> list[Any]:
-        hooks, link = Hooks(lambda: exchanges, Group()), exchanges.link
-        link.view = link.view._replace(plan=link.view.plan if is_sharded else Plan(), state=first.saved)
-        exchanges.on_behind = hooks.parts[2].begin
+        hooks, link = TorchHooks(lambda: exchanges, HostGroup()), exchanges.link
+        link.view = link.view._replace(plan=link.view.plan if is_sharded else ShardingPlan(), state=first.saved)
+        exchanges.on_fast_forward = hooks.parts[2].begin
         with hooks.active():
             if first.saved:
-                exchanges.fall_behind()
-                hooks.parts[2].see_reply()
+                exchanges.start_fast_forward()
+                hooks.parts[2].handle_reply()
             results = train(way, *arguments)
         link.close()
         return results
@@ -205,11 +205,11 @@ def test_a_resumed_script_has_the_result_of_python(way: str, is_sharded: bool) -
     torch.testing.assert_close(resume(way, is_sharded=is_sharded), train(way), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("function", [take_apart, state._names])
+@pytest.mark.parametrize("function", [flatten_tree, state._names])
 def test_arguments_are_freed_without_a_garbage_collection(function: Callable[[Any], object]) -> None:
     def call() -> weakref.ref[Tensor]:
         batch = torch.zeros(1)
-        function([batch] if function is take_apart else [])
+        function([batch] if function is flatten_tree else [])
         return weakref.ref(batch)
 
     gc.disable()

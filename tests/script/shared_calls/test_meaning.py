@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.calls.replays import advance
+from grapevine.script.shared_calls.calls.rng_history import advance
 from tests.script.shared_calls.imagined import imagined
 
 

@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.script.shared_calls.tensors.trees import take_apart
-from grapevine.script.shared_calls.trials.trial import Trial
+from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
+from grapevine.script.shared_calls.tensors.trees import flatten_tree
 from tests.script.shared_calls.imagined import imagined
 from tests.script.shared_calls.layers import HARMLESS, MIXING
 from tests.script.shared_calls.programs import ROUND, Program, Run, copies
@@ -63,7 +63,7 @@ def test_a_trial_changes_no_bit_of_a_program(program: Program) -> None:
     def try_call(arguments: tuple[Any, ...]) -> None:
         if arguments[1] % 2 == 0:  # the first step, and one after the warm-up
             before = state()
-            Trial(run.model, take_apart((arguments, {})), lambda given: run.model(*given[0])).run()
+            ShardabilityCheck(run.model, flatten_tree((arguments, {})), lambda given: run.model(*given[0])).run()
             different = differences(state(), before)
             assert not different, f"{different[0]} in {program}"
 

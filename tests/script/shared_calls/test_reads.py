@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import Entry, join
+from grapevine.protocols.shared_calls.messages import LogEntry, join
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.recovery import reads
-from grapevine.script.shared_calls.recovery.reads import Reads
+from grapevine.script.shared_calls.recovery.reads import TensorReadLog
 from grapevine.script.state.read_hooks import seen_reads
 
 RIGHT = torch.arange(1.0, 41.0)
@@ -24,7 +24,7 @@ def replayed(read: Callable[[Tensor], Any], own: Tensor) -> Any:
     """Log the reads of the right tensor, and return those of this machine's one."""
     exchanges = Mock(has_zeros=True, failure=None)
     exchanges.lookup_reads = lambda: exchanges.record.call_args.args[0]
-    seen = Reads(exchanges, lambda: exchanges.record.called)
+    seen = TensorReadLog(exchanges, lambda: exchanges.record.called)
     for tensor in (RIGHT, own):
         with seen_reads(lambda: seen):
             result = read(tensor)
@@ -69,8 +69,8 @@ def test_torchscript_knows_the_replaced_functions() -> None:
 
 def test_a_read_that_format_2_has_under_an_unknown_key_stops_the_resume() -> None:
     data = join([join([b'{"#1": [1, 0]}', b'{"#1": ["1.0"]}', b"{}"])])
-    exchanges = Mock(has_zeros=True, failure=None, lookup_reads=lambda: Entry((1, 0), "reads", data=data))
-    seen = Reads(exchanges, lambda: True)
+    exchanges = Mock(has_zeros=True, failure=None, lookup_reads=lambda: LogEntry((1, 0), "reads", data=data))
+    seen = TensorReadLog(exchanges, lambda: True)
     with seen_reads(lambda: seen):
         torch.zeros(()).item()
     seen.flush()

@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.protocols.shared_calls.messages import Entry, Plan, Position
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, ShardingPlan
 from grapevine.script.shared_calls.calls.logged import log
-from grapevine.script.shared_calls.hooks import Hooks
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.hooks import TorchHooks
+from grapevine.script.shared_calls.reduction.group import HostGroup
 from tests.script.shared_calls.imagined import imagined
 from tests.script.shared_calls.test_fast_forward import Logging
 
@@ -137,17 +137,17 @@ def test_the_script_sees_what_it_sees_with_python(name: str, width: int) -> None
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize("width", [2, WIDE])
 def test_a_result_from_the_log_has_its_type_and_attributes(width: int, is_sharded: bool) -> None:
-    entries: dict[Position, Entry] = {}
+    entries: dict[Position, LogEntry] = {}
     for is_exact in (True, False):
         exchanges = Logging(entries)
         exchanges.is_exact = is_exact
         exchanges.link.view = exchanges.link.view._replace(head=(100,), stepped=(100,))
         if not is_sharded:
-            exchanges.link.view = exchanges.link.view._replace(plan=Plan())
-        with Hooks(lambda: exchanges, Group()).active():  # noqa: B023
+            exchanges.link.view = exchanges.link.view._replace(plan=ShardingPlan())
+        with TorchHooks(lambda: exchanges, HostGroup()).active():  # noqa: B023
             texts, _ = train(scan, width=width)
         exchanges.link.close()
-    assert exchanges.gain.kinds[0].whole_seconds == 0
+    assert exchanges.profiler.signatures[0].whole_seconds == 0
     assert texts == train(scan, width=width)[0]
 
 
@@ -186,11 +186,11 @@ def test_a_subclass_changes_the_number_of_a_kind_only_beside_a_plain_tensor() ->
 
     def numbers(*classes: type[Tensor]) -> list[int]:
         exchanges, model = Logging({}), nn.Linear(2, 2)
-        with Hooks(lambda: exchanges, Group()).active():
+        with TorchHooks(lambda: exchanges, HostGroup()).active():
             for each in classes:
                 model(torch.ones(ROWS, 2).as_subclass(each))
         exchanges.link.close()
-        return [kind.number for kind in exchanges.gain.kinds]
+        return [kind.number for kind in exchanges.profiler.signatures]
 
     assert numbers(Picture) == numbers(Tensor)
     assert len({*numbers(Tensor, Picture)}) == 2

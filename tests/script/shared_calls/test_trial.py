@@ -12,9 +12,16 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.profile.recipe import HOOKS, KEEPS, MIXES, ONE_ROW, UNCLEAR, Recipe
-from grapevine.script.shared_calls.tensors.trees import take_apart
-from grapevine.script.shared_calls.trials.trial import Trial
+from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
+from grapevine.script.shared_calls.profile.sharding_spec import (
+    CONSTANT_OUTPUTS,
+    HAS_SIDE_EFFECTS,
+    HOOKS,
+    MIXES_SAMPLES,
+    ONE_SAMPLE,
+    ShardingSpec,
+)
+from grapevine.script.shared_calls.tensors.trees import flatten_tree
 
 
 class Model(nn.Module):
@@ -28,15 +35,19 @@ class Model(nn.Module):
         return self.function(self, self.layer(x), y)
 
 
-def trial(model: nn.Module, rows: int = 12) -> Recipe:
+def trial(model: nn.Module, rows: int = 12) -> ShardingSpec:
     x, y = torch.arange(4.0 * rows).sin().view(rows, 4), torch.arange(rows) % 3
-    return Trial(model, take_apart(((x, y), {})), lambda arguments: model(*arguments[0])).run()
+    return ShardabilityCheck(model, flatten_tree(((x, y), {})), lambda arguments: model(*arguments[0])).run()
 
 
 def test_it_finds_how_each_result_is_joined() -> None:
     model = Model(lambda self, z, y: (z, z.T, z.flatten(), z.sum(), F.cross_entropy(z, y), torch.ones(2)))
-    recipe = trial(model)
-    assert (recipe.obstacle, recipe.cuts, recipe.joins) == ("", {0: 0, 1: 0}, (0, 1, 0, "sum", "mean", "same"))
+    sharding_spec = trial(model)
+    assert (sharding_spec.obstacle, sharding_spec.cuts, sharding_spec.joins) == (
+        "",
+        {0: 0, 1: 0},
+        (0, 1, 0, "sum", "mean", "same"),
+    )
 
 
 @pytest.mark.parametrize("is_cast", [False, True])
@@ -44,28 +55,28 @@ def test_it_finds_how_each_result_is_joined() -> None:
     ("function", "obstacle"),
     [
         (lambda _, z, y: z, ""),
-        (lambda _, z, y: z + 0.01 * z.mean(0), MIXES),
-        (lambda _, z, y: z @ z.T, MIXES),
-        (lambda _, z, y: z + z[torch.randperm(len(z))], MIXES),
-        (lambda _, z, y: z + (z.mean(0) - z.mean(0).detach()), MIXES),  # only its gradients mix
-        (lambda _, z, y: F.cross_entropy(z, y, torch.tensor([1.0, 2.0, 3.0])), MIXES),
-        (lambda _, z, y: z + z[torch.rand(len(z)).argsort()], MIXES),
-        (lambda _, z, y: z + z.flip(0) if torch.rand(()) < 0.1 else z, MIXES),
-        (lambda _, z, y: z * torch.bernoulli(z.mean(0).sigmoid().expand_as(z)), MIXES),
-        (lambda _, z, y: z / len(z), MIXES),
-        (lambda _, z, y: z.sum(1).topk(min(len(z), 8)).values.mean(), MIXES),
-        (lambda _, z, y: F.cross_entropy(z, y) + 0.01 * z.float().mean(0).square().sum(), MIXES),
+        (lambda _, z, y: z + 0.01 * z.mean(0), MIXES_SAMPLES),
+        (lambda _, z, y: z @ z.T, MIXES_SAMPLES),
+        (lambda _, z, y: z + z[torch.randperm(len(z))], MIXES_SAMPLES),
+        (lambda _, z, y: z + (z.mean(0) - z.mean(0).detach()), MIXES_SAMPLES),  # only its gradients mix
+        (lambda _, z, y: F.cross_entropy(z, y, torch.tensor([1.0, 2.0, 3.0])), MIXES_SAMPLES),
+        (lambda _, z, y: z + z[torch.rand(len(z)).argsort()], MIXES_SAMPLES),
+        (lambda _, z, y: z + z.flip(0) if torch.rand(()) < 0.1 else z, MIXES_SAMPLES),
+        (lambda _, z, y: z * torch.bernoulli(z.mean(0).sigmoid().expand_as(z)), MIXES_SAMPLES),
+        (lambda _, z, y: z / len(z), MIXES_SAMPLES),
+        (lambda _, z, y: z.sum(1).topk(min(len(z), 8)).values.mean(), MIXES_SAMPLES),
+        (lambda _, z, y: F.cross_entropy(z, y) + 0.01 * z.float().mean(0).square().sum(), MIXES_SAMPLES),
         (lambda _, z, y: torch.autograd.grad(z.sin().sum(), z, create_graph=True), ""),
         (lambda _, z, y: (z.register_hook(torch.neg), z)[1], HOOKS),
         (lambda _, z, y: (z.register_hook(lambda _: None), z)[1], ""),
-        (lambda self, z, y: (z.register_hook(self.seen.append), z)[1], KEEPS),
-        (lambda self, z, y: self.total.__setattr__("data", z[0].detach().float()) or z, KEEPS),
-        (lambda self, z, y: self.total.numpy().fill(1) or z, KEEPS),
-        (lambda _, z, y: z + torch.rand((), generator=torch.Generator()), KEEPS),
+        (lambda self, z, y: (z.register_hook(self.seen.append), z)[1], HAS_SIDE_EFFECTS),
+        (lambda self, z, y: self.total.__setattr__("data", z[0].detach().float()) or z, HAS_SIDE_EFFECTS),
+        (lambda self, z, y: self.total.numpy().fill(1) or z, HAS_SIDE_EFFECTS),
+        (lambda _, z, y: z + torch.rand((), generator=torch.Generator()), HAS_SIDE_EFFECTS),
         (lambda _, z, y: z + torch.rand((), generator=torch.default_generator), ""),
-        (lambda _, z, y: 0 * z, UNCLEAR),
-        (lambda _, z, y: z * z.sum().item(), KEEPS),
-        (lambda _, z, y: z * random.random(), KEEPS),
+        (lambda _, z, y: 0 * z, CONSTANT_OUTPUTS),
+        (lambda _, z, y: z * z.sum().item(), HAS_SIDE_EFFECTS),
+        (lambda _, z, y: z * random.random(), HAS_SIDE_EFFECTS),
     ],
 )
 def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_cast: bool) -> None:
@@ -87,8 +98,8 @@ def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_c
 )
 def test_a_batch_of_two_shows_joins_and_mixed_gradients(function: Callable[..., Any], joins: object) -> None:
     torch.manual_seed(0)
-    recipe = trial(Model(function), rows=2)
-    assert (recipe.obstacle or recipe.joins) == (joins or MIXES)
+    sharding_spec = trial(Model(function), rows=2)
+    assert (sharding_spec.obstacle or sharding_spec.joins) == (joins or MIXES_SAMPLES)
 
 
 def test_a_batch_of_two_with_padding_costs_two_steps() -> None:
@@ -99,17 +110,17 @@ def test_a_batch_of_two_with_padding_costs_two_steps() -> None:
         sizes.append(len(arguments[0][0]))
         return F.cross_entropy(layer(arguments[0][0]).flatten(0, 1), arguments[0][1].flatten())
 
-    assert Trial(layer, take_apart(((x, y), {})), compute).run().joins == ("mean",)
+    assert ShardabilityCheck(layer, flatten_tree(((x, y), {})), compute).run().joins == ("mean",)
     assert sizes == [2, 1, 1]
 
 
 def test_a_batch_of_one_is_no_evidence() -> None:
-    assert trial(Model(lambda _, z, y: z - z.mean(0)), rows=1).obstacle == ONE_ROW
+    assert trial(Model(lambda _, z, y: z - z.mean(0)), rows=1).obstacle == ONE_SAMPLE
 
 
 def test_it_notices_dropout_and_batch_norm() -> None:
-    recipe = trial(Model(lambda self, z, y: F.dropout(self.norm(z))))
-    assert (recipe.obstacle, recipe.draws, recipe.normalizes) == ("", True, True)
+    sharding_spec = trial(Model(lambda self, z, y: F.dropout(self.norm(z))))
+    assert (sharding_spec.obstacle, sharding_spec.draws, sharding_spec.normalizes) == ("", True, True)
 
 
 def keep_everything(model: Any, z: Tensor, y: Tensor) -> Tensor:
@@ -139,8 +150,8 @@ def test_dropout_in_inference_mode_overwrites_no_weight(is_training: bool) -> No
     model = Model(lambda self, z, y: z + F.dropout(self.layer.bias.expand_as(z), 0.0, is_training))
     before = model.layer.bias.clone()
     with torch.inference_mode():
-        recipe = trial(model)
-    assert (recipe.obstacle, recipe.draws) == ("", False)
+        sharding_spec = trial(model)
+    assert (sharding_spec.obstacle, sharding_spec.draws) == ("", False)
     assert torch.equal(model.layer.bias, before)
 
 
@@ -159,8 +170,8 @@ def test_it_uses_fewer_rows_without_memory_and_names_an_exception() -> None:
 
 
 def test_shards_have_two_rows_if_one_row_is_squeezed() -> None:
-    recipe = trial(Model(lambda _, z, y: z.squeeze()))
-    assert (recipe.obstacle, recipe.min_rows) == ("", 2)
+    sharding_spec = trial(Model(lambda _, z, y: z.squeeze()))
+    assert (sharding_spec.obstacle, sharding_spec.min_rows) == ("", 2)
 
 
 @pytest.mark.parametrize(
@@ -175,5 +186,5 @@ def test_it_costs_few_steps(rows: int, min_batch_norm: int, steps: float) -> Non
         result.grad_fn.register_prehook(lambda _: passes.append(2 * count))
         return result
 
-    assert Trial(model, take_apart(((x,), {})), compute, min_batch_norm).run().obstacle == ""
+    assert ShardabilityCheck(model, flatten_tree(((x,), {})), compute, min_batch_norm).run().obstacle == ""
     assert sum(passes) <= steps * 3 * rows

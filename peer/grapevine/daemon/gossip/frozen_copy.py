@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from grapevine.channel.gossip import Frozen, Model, Weight
+from grapevine.channel.gossip import FrozenWeight, FrozenWeightsFile, PhaseModel
 from grapevine.channel.shared_memory import make_file, remove_file, take_vector
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.gossip.script_connection import ScriptConnection
@@ -31,13 +31,13 @@ MAX_OPEN: Final = 8
 
 
 class _Listed(NamedTuple):
-    weights: tuple[Weight, ...]
+    weights: tuple[FrozenWeight, ...]
 
 
 _LIST: Final = Encoding[_Listed](_Listed)
 
 
-def differing(own: Sequence[Weight], other: Sequence[Weight]) -> list[tuple[int, int]]:
+def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> list[tuple[int, int]]:
     """Return the indices in both lists of the weights to copy. Several models can have the same names, so equal weights pair first."""
     unpaired = defaultdict[str, list[int]](list)
     for j, weight in enumerate(other):
@@ -58,7 +58,7 @@ class FrozenCopy:
         timeout: How long a script may need for its reply, in seconds.
     """
 
-    def __init__(self, script: ScriptConnection, control: ControlLinks, model: Model, timeout: float) -> None:
+    def __init__(self, script: ScriptConnection, control: ControlLinks, model: PhaseModel, timeout: float) -> None:
         self._script, self._control, self._timeout = script, control, timeout
         self._weights = [*model.frozen]
         self._replies: dict[tuple[int, ...], asyncio.Future[Tensor | None]] = {}
@@ -79,7 +79,7 @@ class FrozenCopy:
                 await asyncio.to_thread(path.write_bytes, data)
             except OSError as error:
                 raise Fatal(ExitCode.CONFIG, f"can't copy the frozen weights: {error.strerror}") from None
-            self._script.send(Frozen((*piece,), str(path), peer))
+            self._script.send(FrozenWeightsFile((*piece,), str(path), peer))
             if self._script.is_closed:
                 remove_file(path)
             for i, j in piece.items():
@@ -107,7 +107,7 @@ class FrozenCopy:
             if len(self._replies) >= MAX_OPEN:
                 return None
             self._replies[request.numbers] = asyncio.get_running_loop().create_future()
-            self._script.send(Frozen(request.numbers))
+            self._script.send(FrozenWeightsFile(request.numbers))
         with suppress(TimeoutError):
             return await asyncio.wait_for(asyncio.shield(self._replies[request.numbers]), self._timeout)
         return None
@@ -116,7 +116,7 @@ class FrozenCopy:
         pairs = [(number, number) for number in dict.fromkeys(numbers) if 0 <= number < len(self._weights)]
         return len(pairs) == len(numbers) and len([*self._pieces(pairs)]) == 1
 
-    def _on_reply(self, reply: Frozen) -> None:
+    def _on_reply(self, reply: FrozenWeightsFile) -> None:
         path = Path(reply.path)
         packed = take_vector(path, path.stat().st_size, torch.uint8) if reply.path else None
         if (waiting := self._replies.pop(reply.numbers, None)) is not None:

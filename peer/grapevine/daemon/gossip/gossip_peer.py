@@ -13,8 +13,8 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
-from grapevine.channel.gossip import Model
-from grapevine.channel.messages import Advanced, Left, Others
+from grapevine.channel.gossip import PhaseModel
+from grapevine.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
 from grapevine.daemon.base_peer import AddressBook
 from grapevine.daemon.gossip.frozen_copy import FrozenCopy
 from grapevine.daemon.gossip.gradient_link import GradientLink
@@ -65,7 +65,7 @@ class GossipPeer(Peer):
         *,
         begins: bool,
         script: ScriptConnection,
-        model: Model,
+        model: PhaseModel,
         vector: Tensor,
         is_stopped: Callable[[], bool],
     ) -> None:
@@ -81,7 +81,7 @@ class GossipPeer(Peer):
                 script, self, self._trainer, is_stopped
             )
         )
-        self._advanced, self._time_left = Advanced(), TimeLeft()
+        self._advanced, self._time_left = ProgressReport(), TimeLeft()
         self._has_started = asyncio.Event()
         self._joining.first_model = checksum(vector)
         self.control.means, self.snapshots.optimizer_state = link.end.means, link.optimizer_state
@@ -90,7 +90,7 @@ class GossipPeer(Peer):
         link.end.final_absences = self._sites.end_loop
         self.on_start += [self._sites.start, self._has_started.set]
         self.frozen = FrozenCopy(script, self.control, model, config.round_timeout)
-        self.phase_end, self.left = PhaseEnd(self.control), Left()
+        self.phase_end, self.left = PhaseEnd(self.control), LeftCluster()
         self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
         self.control.on_membership = self._see_records
 
@@ -104,7 +104,7 @@ class GossipPeer(Peer):
         self._link_to_script.see_records()
 
     def _make_parts(
-        self, model: Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
+        self, model: PhaseModel, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
     ) -> Parts:
         self._trainer: ScriptTrainer
         if not model.gradient_path:
@@ -195,12 +195,12 @@ class GossipPeer(Peer):
             await asyncio.sleep(COUNT_SECONDS)
             self._sites.update()
             if len(now := coordination.ready()) != len(before) and not self._link_to_script.has_ended:
-                self._script.send(Others(len(now) - 1, coordination.departure(before)))
+                self._script.send(PeerCountChanged(len(now) - 1, coordination.departure(before)))
             before = now
 
     # the statistics
 
-    def _advance(self, advanced: Advanced) -> None:
+    def _advance(self, advanced: ProgressReport) -> None:
         self._advanced = advanced
         if not advanced.counter or self._link_to_script.is_skipping:
             self._time_left.forget()

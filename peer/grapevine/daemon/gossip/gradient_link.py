@@ -1,6 +1,7 @@
 """Connects a script that exchanges gradients with the rounds of its peer.
 
-The script sends an `Offer` with each gradient. It gets a reduced gradient only while a round is open, so it still waits when a checkpoint
+The script sends an `GradientReady` with each gradient.
+It gets a reduced gradient only while a round is open, so it still waits when a checkpoint
 is due.
 """
 
@@ -14,7 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
-from grapevine.channel.gossip import Mixed, Moved, Offer
+from grapevine.channel.gossip import GradientReady, MixedModel, StepsReport
 from grapevine.checkpoints.snapshot import unpack_tree
 from grapevine.daemon.gossip.gradient_log import AFTER
 from grapevine.daemon.gossip.gradient_ring import GradientRing
@@ -48,11 +49,11 @@ class GradientLink(ScriptLink):
             return self._has_ended_skipping
         return self.last.steps < self._trainer.position or self._trainer.log.is_stale or self._is_over
 
-    async def _answer(self, moved: Moved) -> Mixed:
+    async def _answer(self, moved: StepsReport) -> MixedModel:
         reply = await self._wait_for_answer(moved)
         return reply._replace(frozen_at=self._trainer.log.frozen_at)
 
-    async def _wait_for_answer(self, moved: Moved) -> Mixed:
+    async def _wait_for_answer(self, moved: StepsReport) -> MixedModel:
         trainer, offer, off_loop = self._trainer, moved.offer, self._host.runner.off_loop
         self._pacing.measure(moved.fraction, moved.step_seconds)
         slots = [] if offer is None else await off_loop(partial(trainer.hand_over, moved, offer))
@@ -74,25 +75,25 @@ class GradientLink(ScriptLink):
                 await self._changed.next()
         self._ring.request = None
         await off_loop(partial(trainer.give, self.end.means.mean))
-        return Mixed(has_model=True, is_over=True)
+        return MixedModel(has_model=True, is_over=True)
 
-    def _try_to_answer(self, offer: Offer | None) -> Mixed | None:
+    def _try_to_answer(self, offer: GradientReady | None) -> MixedModel | None:
         trainer, saved = self._trainer, self._trainer.local_optimizer
         position = trainer.log.newest[0] if trainer.log.is_stale else trainer.position
         if not saved.is_new and offer is None:
-            return Mixed(position=position)
+            return MixedModel(position=position)
         if not trainer.is_open or (self._ring.is_awaited and not saved.is_new):
             return None
         self._ring.request = None
         if saved.is_new or offer is None:
             saved.is_new, trainer.steps = False, trainer.position
             trainer.give()
-            reply = Mixed(has_model=True, position=position, state_steps=trainer.position, began_at=saved.began_at)
+            reply = MixedModel(has_model=True, position=position, state_steps=trainer.position, began_at=saved.began_at)
             return reply._replace(state=as_file(saved.state), moments=as_file(saved.moments), applied=saved.key)
         trainer.steps = max(trainer.steps, offer.key[0])
-        return Mixed(position=position, sum=trainer.deliver(offer.key))
+        return MixedModel(position=position, sum=trainer.deliver(offer.key))
 
-    async def _end_loop(self) -> Mixed:
+    async def _end_loop(self) -> MixedModel:
         self._has_ended_skipping = self.is_skipping
         reply, trainer = await super()._end_loop(), self._trainer
 

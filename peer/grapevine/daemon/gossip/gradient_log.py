@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.pending import Gradient
+from grapevine.allreduce.pending import SlotGradients
 from grapevine.channel.gossip import SumKey
 from grapevine.protocols.gossip.algorithm import is_finite
 
@@ -31,7 +31,7 @@ class Entry(NamedTuple):
     """
 
     key: SumKey
-    mean: Gradient
+    mean: SlotGradients
     settings: str
     is_finite: bool
 
@@ -47,7 +47,7 @@ def read_entry(tree: Any, sizes: Sequence[int]) -> Entry:
             size = sum(sizes[slot] if type(slot) is int and 0 <= slot < len(sizes) else math.nan for slot in slots)
             shapes = [each.shape for each in tensors if each.dtype is torch.float32]
             if shapes == [(size,), *[(len(slots),)] * 2] and all(map(is_finite, tensors)):
-                return Entry((step, index), Gradient(slots, *tensors), settings, finite)
+                return Entry((step, index), SlotGradients(slots, *tensors), settings, finite)
     raise ValueError("a gradient is invalid")
 
 

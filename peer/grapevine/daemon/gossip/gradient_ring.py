@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Shapes
-from grapevine.allreduce.low_rank import LowRank
-from grapevine.allreduce.pending import Gradient, Pending
-from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded
-from grapevine.channel.gossip import NUM_MARKS, Offer, SumKey
+from grapevine.allreduce.low_rank import LowRankCodec
+from grapevine.allreduce.pending import AccumulatedGradients, SlotGradients
+from grapevine.allreduce.rounding import FINE_BLOCK, FactorInt8Codec
+from grapevine.channel.gossip import NUM_MARKS, GradientReady, SumKey
 from grapevine.daemon.gossip.gradient_log import Entry, SumLog
 from grapevine.protocols.gossip.algorithm import (
     MAX_FLOAT32_INTEGER,
@@ -48,18 +48,18 @@ NUM_KEPT: Final = 4
 
 
 class _Factors(WireFormat):
-    """`FinelyRounded`, with zeros that fill the last block."""
+    """`FactorInt8Codec`, with zeros that fill the last block."""
 
     def piece_bytes(self, p: int) -> int:
-        return FinelyRounded(p + -p % FINE_BLOCK, 0).num_bytes
+        return FactorInt8Codec(p + -p % FINE_BLOCK, 0).num_bytes
 
     def _encode(self, values: Tensor, code: Tensor) -> None:
         values = torch.cat([values, zeros(-len(values) % FINE_BLOCK)])
-        code.copy_(FinelyRounded(len(values), 0).encode(values))
+        code.copy_(FactorInt8Codec(len(values), 0).encode(values))
 
     def _decode(self, code: Tensor, out: Tensor) -> None:
         values = zeros(len(out) + -len(out) % FINE_BLOCK)
-        out.copy_(FinelyRounded(len(values), 0).decode(code, values)[: len(out)])
+        out.copy_(FactorInt8Codec(len(values), 0).decode(code, values)[: len(out)])
 
     def _is_valid(self, code: Tensor, p: int) -> bool:
         self._decode(code, values := zeros(p))
@@ -114,10 +114,12 @@ class GradientRing(RingAllReduce):
         has_drifted: Whether that was ever because of other weights.
     """
 
-    def __init__(self, state: PeerState, shapes: Shapes, ratio: float, pending: Pending, log: SumLog) -> None:
+    def __init__(
+        self, state: PeerState, shapes: Shapes, ratio: float, pending: AccumulatedGradients, log: SumLog
+    ) -> None:
         super().__init__(replace(state, params=zeros(0)))  # its all-reduces have other sizes than the model
         self.state = state
-        self.request: tuple[Offer, list[int]] | None = None
+        self.request: tuple[GradientReady, list[int]] | None = None
         self.source: int | None = None
         self.has_drifted = False
         self._stride = 1.0  # of the last offer
@@ -177,7 +179,7 @@ class GradientRing(RingAllReduce):
         self._compare(headers, waiting)
 
     def _gather(
-        self, request: tuple[Offer, list[int]] | None, num_samples: int
+        self, request: tuple[GradientReady, list[int]] | None, num_samples: int
     ) -> Effects[tuple[dict[int, _Header], list[int], int]]:
         """Return the headers of all members, the slots for which their scripts wait, and the number of their samples."""
         members, header, wanted = self._view.members, _Header(self._log.is_stale), zeros(len(self._shapes))
@@ -205,7 +207,7 @@ class GradientRing(RingAllReduce):
         elif first is not None and peer in waiting and waiting[peer].differs_from(waiting[first]):
             self.source, self.has_drifted = first, True
 
-    def _average(self, own: Gradient, text: bytes) -> Effects[tuple[Gradient, str]]:
+    def _average(self, own: SlotGradients, text: bytes) -> Effects[tuple[SlotGradients, str]]:
         """Return the weighted mean of all members, and the text that one of them has.
 
         A site with the stride k has a batch in every k-th round, but adds 1/k of its samples to the divisor in each round. So a sample
@@ -242,7 +244,9 @@ class GradientRing(RingAllReduce):
             weights = weights.maximum(weights.sign() * samples / MAX_SCALE)
         for part, weight in zip(parts, weights.tolist(), strict=True):
             part.mul_(1 / weight if weight > 0 else 0.0)
-        return Gradient(own.slots, values, weights, present), bytes(letters.byte().tolist()).decode(errors="replace")
+        return SlotGradients(own.slots, values, weights, present), bytes(letters.byte().tolist()).decode(
+            errors="replace"
+        )
 
     def _sum_factors(self, slots: list[int], parts: Sequence[Tensor], exact: list[Tensor]) -> Effects[None]:
         codec = self._codec(tuple(slots))
@@ -273,5 +277,5 @@ class GradientRing(RingAllReduce):
         state = replace(self.state, params=zeros(1).expand(size), wire=wire, num_peers=len(self._view.members))
         return Ring(state, self.whole_bytes)
 
-    def _make_codec(self, slots: tuple[int, ...]) -> LowRank:
-        return LowRank([self._shapes[slot] for slot in slots], self._ratio)
+    def _make_codec(self, slots: tuple[int, ...]) -> LowRankCodec:
+        return LowRankCodec([self._shapes[slot] for slot in slots], self._ratio)

@@ -13,9 +13,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import SKIPPED, Sum
-from grapevine.allreduce.pending import Pending
-from grapevine.channel.gossip import PRESENT, Model, Moved, Offer, SumKey
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult
+from grapevine.allreduce.pending import AccumulatedGradients
+from grapevine.channel.gossip import PRESENT, GradientReady, PhaseModel, StepsReport, SumKey
 from grapevine.channel.slots import map_slots
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot
@@ -38,7 +38,7 @@ class CommonOptimizer(ScriptOptimizer):
         made: The steps that the script has made or skipped.
     """
 
-    def __init__(self, names: str, pending: Pending, log: SumLog) -> None:
+    def __init__(self, names: str, pending: AccumulatedGradients, log: SumLog) -> None:
         super().__init__(names)
         self.moments: Tensor | None = None
         self.key = self.copied = log.applied
@@ -83,15 +83,15 @@ class GradientTrainer(ScriptTrainer):
 
     local_optimizer: CommonOptimizer
 
-    def __init__(self, vector: Tensor, model: Model, notify: Callable[[ChunkEvent], None]) -> None:
+    def __init__(self, vector: Tensor, model: PhaseModel, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(zeros(0), model.names, 1, notify)
         self._slots, self._flags = map_slots(Path(model.gradient_path), model.shapes)
-        self.model, self.pending, self.log = vector, Pending([*map(len, self._slots)]), SumLog(len(vector))
+        self.model, self.pending, self.log = vector, AccumulatedGradients([*map(len, self._slots)]), SumLog(len(vector))
         self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
         self.had_other_model = False  # than the common one at the end of a loop
         self.is_awaited: Callable[[], bool] = lambda: False
 
-    def hand_over(self, moved: Moved, offer: Offer) -> list[int]:
+    def hand_over(self, moved: StepsReport, offer: GradientReady) -> list[int]:
         """Add the gradient of the script to those for the next all-reduce. Return its slots."""
         flags, log, saved = self._flags.tolist(), self.log, self.local_optimizer
         slots = [slot for slot, flag in enumerate(flags) if flag]
@@ -105,7 +105,7 @@ class GradientTrainer(ScriptTrainer):
             self.count(moved, is_valid=offer.is_finite or offer.overflows, is_last=False)
         return slots
 
-    def deliver(self, key: SumKey) -> Sum:
+    def deliver(self, key: SumKey) -> AllReduceResult:
         """Write a reduced gradient of the log into the script's vector."""
         self.local_optimizer.made = key[0]
         if (entry := self.log.take(key)) is None:
@@ -114,7 +114,7 @@ class GradientTrainer(ScriptTrainer):
         for slot, part in zip(slots, self.pending.parts(slots, values), strict=True):
             self._slots[slot].copy_(part)
         self._flags.zero_()[slots] = present.sign() * PRESENT
-        return Sum(float(weights.any()), 0, entry.is_finite, entry.settings)
+        return AllReduceResult(float(weights.any()), 0, entry.is_finite, entry.settings)
 
     def give(self, model: Tensor | None = None) -> int:
         self.had_other_model |= model is not None and not self.model.equal(model)

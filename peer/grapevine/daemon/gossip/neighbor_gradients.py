@@ -12,7 +12,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.pending import Pending
+from grapevine.allreduce.pending import AccumulatedGradients
 from grapevine.channel.gossip import PRESENT
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.protocols.gossip.effects import Exchange
@@ -48,7 +48,7 @@ class NeighborGradients:
     """
 
     def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
-        self._own, self._wire, self._reuses = Pending(sizes), wire, reuses
+        self._own, self._wire, self._reuses = AccumulatedGradients(sizes), wire, reuses
         self._received: list[dict[int, _Received]] = [{} for _ in sizes]
 
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.channel.gossip import MixGradient, Model
+from grapevine.channel.gossip import MixGradient, PhaseModel
 from grapevine.channel.slots import map_slots
 from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
@@ -38,7 +38,7 @@ class NeighborTrainer(ScriptTrainer):
         waiting: The weight of the gradient with which the script waits for the exchange of this round, or 0.
     """
 
-    def __init__(self, vector: Tensor, model: Model, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
+    def __init__(self, vector: Tensor, model: PhaseModel, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(vector, model.names, 1, notify)
         slots, flags = map_slots(Path(model.gradient_path), model.shapes)
         # the last slot has the buffers, which are sent with the model

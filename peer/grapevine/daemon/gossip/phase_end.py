@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from grapevine.channel.gossip import Ended
-from grapevine.channel.messages import Left
+from grapevine.channel.gossip import LoopEnded
+from grapevine.channel.messages import LeftCluster
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.gossip.script_end import CHECK_SECONDS, STUCK_SECONDS, other_loops
 
@@ -23,17 +23,17 @@ class PhaseEnd:
     """
 
     def __init__(self, control: ControlLinks) -> None:
-        self.ended: Ended | None = None
+        self.ended: LoopEnded | None = None
         self.num_next = 0
         self._control = control
 
-    def see(self, ended: Ended) -> None:
+    def see(self, ended: LoopEnded) -> None:
         self.ended = ended
 
-    async def finish(self) -> Left:
+    async def finish(self) -> LeftCluster:
         """Wait until the other scripts have ended this phase too, and return the reply for this one."""
         if (ended := self.ended) is None:
-            return Left()
+            return LeftCluster()
         control, now = self._control, asyncio.get_running_loop().time
         control.publish_loop(has_finished=True, **ended._asdict())
         until = now() + (STUCK_SECONDS if ended.goes_on else COMPARE_SECONDS)
@@ -44,6 +44,6 @@ class PhaseEnd:
         ]
         self.num_next = sum(each.goes_on for each in loops)
         if 0 < self.num_next < len(loops):
-            return Left("phase", ended.goes_on and self.num_next > 1)
+            return LeftCluster("phase", ended.goes_on and self.num_next > 1)
         causes = (name for name in ("trained", "untrained") if len({getattr(each, name) for each in loops}) > 1)
-        return Left(next(causes, ""), ended.goes_on)
+        return LeftCluster(next(causes, ""), ended.goes_on)

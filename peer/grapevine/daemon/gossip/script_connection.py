@@ -11,8 +11,8 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.channel.connection import ENCODING, Message
-from grapevine.channel.gossip import Ended, Frozen
-from grapevine.channel.messages import Advanced, Interrupt, Saved
+from grapevine.channel.gossip import FrozenWeightsFile, LoopEnded
+from grapevine.channel.messages import Interrupt, ProgressReport, StateWritten
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.daemon.script_socket import ScriptSocket
 
@@ -31,10 +31,10 @@ class ScriptConnection:
 
     def __init__(self, connection: Connection) -> None:
         self.was_interrupted = False
-        self.on_advanced: Callable[[Advanced], object] = lambda advanced: None
+        self.on_advanced: Callable[[ProgressReport], object] = lambda advanced: None
         self.on_saved: Callable[[Tensor | None, int], object] = lambda state, steps: None
-        self.on_frozen: Callable[[Frozen], object] = lambda reply: None
-        self.on_ended: Callable[[Ended], object] = lambda ended: None
+        self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda reply: None
+        self.on_ended: Callable[[LoopEnded], object] = lambda ended: None
         self.closed = asyncio.Event()
         self._socket = ScriptSocket(connection)
         self._requests: asyncio.Queue[Message | None] = asyncio.Queue()  # it waits for the reply to each
@@ -66,15 +66,15 @@ class ScriptConnection:
 
     def _receive(self, message: Message) -> None:
         match message:
-            case Advanced():
+            case ProgressReport():
                 self.on_advanced(message)
-            case Frozen():
+            case FrozenWeightsFile():
                 self.on_frozen(message)
-            case Ended():
+            case LoopEnded():
                 self.on_ended(message)
             case Interrupt():
                 self.was_interrupted = True
-            case Saved(path, steps):
+            case StateWritten(path, steps):
                 state = take_bytes(path) if path else None
                 self.on_saved(state, steps)
             case _:

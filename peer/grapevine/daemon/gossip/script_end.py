@@ -11,7 +11,7 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.channel.gossip import Averaged
+from grapevine.channel.gossip import MeanReport
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.mean_model import MeanModel, checksum
 from grapevine.daemon.round_runner import RoundRunner
@@ -67,7 +67,7 @@ class ScriptEnd:
             waits_for_all=self._has_own_data or config.closing == "barrier",
             return_seconds=RETURN_SECONDS if self._has_own_data else 0.0,
         )
-        self.averaged = Averaged()
+        self.averaged = MeanReport()
         self.of_script: Tensor | None = None
         self.final_absences: Callable[[], tuple[Absence, ...]] = tuple
         self.means = MeanModel(
@@ -145,7 +145,7 @@ class ScriptEnd:
         steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
         self.means.mean, self.averaged = (
             mean,
-            Averaged(self._ending.num_lost, max(steps), is_premature, began, self.final_absences()),
+            MeanReport(self._ending.num_lost, max(steps), is_premature, began, self.final_absences()),
         )
         self._gives_up_at.clear()
         self._publish(mean=number, checksum=checksum, began=began)

@@ -1,7 +1,8 @@
 """Connects a script (grapevine/script/gossip) with the rounds of its peer.
 
-The script sends `Moved`, and waits for `Mixed`. It gets this reply at once, unless it has made all steps of the round or has left its
-training loop. `Opened` makes it report after its current step.
+The script sends `StepsReport`, and waits for `MixedModel`.
+It gets this reply at once, unless it has made all steps of the round or has left its
+training loop. `ReportRequest` makes it report after its current step.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from grapevine.balancing.shards import Part, Share
+from grapevine.balancing.shards import ShardAssignment, ShardRange
 from grapevine.channel.connection import Message
-from grapevine.channel.gossip import OLD_RUN, Mixed, Moved, Opened
-from grapevine.channel.messages import Finish, Save
+from grapevine.channel.gossip import OLD_RUN, MixedModel, ReportRequest, StepsReport
+from grapevine.channel.messages import Finish, SaveState
 from grapevine.channel.shared_memory import make_file
 from grapevine.daemon.control_links import Change
 from grapevine.daemon.gossip.script_connection import ScriptConnection
@@ -74,7 +75,7 @@ class ScriptLink:
         self, script: ScriptConnection, host: Peer, trainer: ScriptTrainer, is_stopped: Callable[[], bool]
     ) -> None:
         config, algorithm = host.config, host.parts.algorithm
-        self.last, self.share = Moved(), Share()
+        self.last, self.share = StepsReport(), ShardAssignment()
         self._script, self._host, self._trainer, self._is_stopped = script, host, trainer, is_stopped
         self._is_site = config.partition == "own"
         self._pacing = Pacing(host.peer, config.local_steps)
@@ -114,10 +115,10 @@ class ScriptLink:
 
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""
-        while isinstance(moved := await self._request(), Moved | Lengths):
+        while isinstance(moved := await self._request(), StepsReport | Lengths):
             self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
             self._is_between_loops = False
-            self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._plan(moved)))
+            self._script.send(await (self._reply(moved) if isinstance(moved, StepsReport) else self._plan(moved)))
             self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
         self._is_waiting = True
         return isinstance(moved, Finish)
@@ -157,7 +158,7 @@ class ScriptLink:
             await control.state_changed.next()
         self._is_held = False
 
-    def _reach(self, moved: Moved) -> None:
+    def _reach(self, moved: StepsReport) -> None:
         trainer = self._trainer
         trainer.in_flight = False
         if not self._is_over:
@@ -166,7 +167,7 @@ class ScriptLink:
             self._publish(rates=moved.rates, keeps_training=moved.keeps_training)
         self._host.control.state_changed.set()
 
-    async def _reply(self, moved: Moved) -> Mixed:
+    async def _reply(self, moved: StepsReport) -> MixedModel:
         self.last = moved
         reply, others = await self._answer(moved), other_loops(self._host.control)
         if moved.leaves:
@@ -177,7 +178,7 @@ class ScriptLink:
         work = self._divide(others)
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
 
-    async def _answer(self, moved: Moved) -> Mixed:
+    async def _answer(self, moved: StepsReport) -> MixedModel:
         trainer, runner = self._trainer, self._host.runner
         is_valid = moved.has_moved and not self._is_over and await self._add(moved)
         self._reach(moved)
@@ -193,10 +194,12 @@ class ScriptLink:
             opened = await self._wait_for_round(moved.opened if is_valid else 0)
         if self._is_over:
             await runner.off_loop(partial(trainer.give, self.end.means.mean))
-        reply = Mixed(opened or moved.opened, bool(opened) or self._is_over, self.share, trainer.steps, self._is_over)
+        reply = MixedModel(
+            opened or moved.opened, bool(opened) or self._is_over, self.share, trainer.steps, self._is_over
+        )
         return reply if moved.steps or moved.has_moved else self._with_state(reply)
 
-    async def _add(self, moved: Moved) -> bool:
+    async def _add(self, moved: StepsReport) -> bool:
         config, trainer = self._host.config, self._trainer
         self._pacing.measure(moved.fraction, moved.step_seconds)
         weight = 1.0
@@ -237,19 +240,19 @@ class ScriptLink:
         was_waiting, self._trainer.wants_model = self._trainer.wants_model, False
         return 0 if was_waiting else self._trainer.opened
 
-    async def _end_loop(self) -> Mixed:
+    async def _end_loop(self) -> MixedModel:
         """Wait for the mean model, and give it to the script."""
         if self._is_stopped():
-            return Mixed()
+            return MixedModel()
         self._num_left, self._is_between_loops = self._num_left + 1, True
         self._publish()
         while self.progress.mean < self._num_left:
             await self._changed.next()
         await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
         self._trainer.steps = max(self._trainer.steps, self.progress.began)
-        return Mixed(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
+        return MixedModel(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
 
-    def _with_state(self, reply: Mixed) -> Mixed:
+    def _with_state(self, reply: MixedModel) -> MixedModel:
         """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""
         saved = self._trainer.local_optimizer
         if saved.state is not None and reply.position:
@@ -266,10 +269,10 @@ class ScriptLink:
         speeds, peer = self._pacing.speeds(others), self._host.peer
         part = self._pacing.part(speeds, 0 if self._is_site else moved.batch_size, moved.min_samples)
         if not (moved.batch_size or self._is_site):  # where it begins to read whole batches
-            part = Part([*speeds].index(peer) / len(speeds), 1.0)
+            part = ShardRange([*speeds].index(peer) / len(speeds), 1.0)
         fastest = max(speeds.values())
         lacking = len(speeds) - sum(speeds.values()) / fastest
-        self.share = Share(
+        self.share = ShardAssignment(
             part, 0, speeds[peer] / fastest, len(speeds), (), lacking, longest_round_trip(self._host.transport)
         )
         work = {j: 1 / max(others.get(j, self.progress).stride, 1.0) for j in speeds} if self._is_site else speeds
@@ -310,7 +313,7 @@ class ScriptLink:
         trainer = self._trainer
         if trainer.is_computing and not self._is_notified and (trainer.in_flight or self.last.opened != trainer.opened):
             self._is_notified = True
-            self._script.send(Opened())
+            self._script.send(ReportRequest())
 
     async def keep_publishing(self) -> None:
         """Update the record of this peer regularly. Never returns."""
@@ -359,7 +362,7 @@ class ScriptLink:
             return
         if self._saved.is_set():
             self._saved.clear()
-            self._script.send(Save())
+            self._script.send(SaveState())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._saved.wait(), WAITING_STATE_SECONDS if self._is_waiting else STATE_SECONDS)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from grapevine.channel.gossip import Moved
+from grapevine.channel.gossip import StepsReport
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.protocols.gossip.effects import Accumulated
@@ -74,7 +74,7 @@ class ScriptTrainer:
 
     # for the script
 
-    def add(self, moved: Moved, weight: float, *, is_last: bool) -> bool:
+    def add(self, moved: StepsReport, weight: float, *, is_last: bool) -> bool:
         """Add the change of the script's model, multiplied by a weight. Return False if it is not finite; the script then needs a model.
 
         Args:
@@ -90,7 +90,7 @@ class ScriptTrainer:
         self.count(moved, is_valid=is_valid, is_last=is_last)
         return is_valid
 
-    def count(self, moved: Moved, *, is_valid: bool, is_last: bool) -> None:
+    def count(self, moved: StepsReport, *, is_valid: bool, is_last: bool) -> None:
         """Add the steps of a report to the statistics of the round."""
         num_steps = max(moved.num_steps, 1)
         self._num_nonfinite = 0 if is_valid else self._num_nonfinite + num_steps

@@ -13,11 +13,11 @@ from typing import Any, Final, Protocol
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close, weighted_mean
-from grapevine.allreduce.factor_sum import FactorSum, Project
+from grapevine.allreduce.decision import AllReducePlan, weighted_mean
+from grapevine.allreduce.factor_sum import LowRankAllReduce, Project
 from grapevine.allreduce.low_rank import compressed_bytes
-from grapevine.allreduce.vector_sum import VectorSum, time_limit, wait_for
-from grapevine.balancing.pace import Pace, cure_for
+from grapevine.allreduce.vector_sum import VectorAllReduce, time_limit, wait_for
+from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
 from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.protocols.shared_batches.leader import SMALL_BYTES
@@ -72,9 +72,9 @@ class StepDriver:
         project: Project | None = None,
     ) -> None:
         self.steps = steps
-        self.pace = Pace(cure=cure_for(steps.ratio))
+        self.pace = SpeedupMeter(cure=slow_link_fix(steps.ratio))
         self.small_bytes = SMALL_BYTES
-        self.has_rounded = False  # whether any vector was quantized to int8
+        self.has_quantized = False  # whether any vector was quantized to int8
         self._asked: tuple[float, Gradient, int] | None = None  # (time, gradient, steps run alone before it)
         self._transport = transport
         self._loop = loop
@@ -84,8 +84,8 @@ class StepDriver:
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._vector: Tensor | None = None  # the gradient of the loop while it waits
-        self._vectors = VectorSum(steps.slot, transport)
-        self._factors = FactorSum(steps.slot, transport, steps.ratio, project)
+        self._vectors = VectorAllReduce(steps.slot, transport)
+        self._factors = LowRankAllReduce(steps.slot, transport, steps.ratio, project)
         self._summing = asyncio.Lock()  # all all-reduces use the same memory
         self._donates_to: tuple[int, ...] = ()
         self._state_of = Origin()  # which state the loop saves next
@@ -93,7 +93,7 @@ class StepDriver:
         self._offered = asyncio.Event()
         self._copying: asyncio.Task[None] | None = None
         self._adding: tuple[int, asyncio.Task[None]] | None = None  # the step of the last all-reduce
-        self._mean: tuple[Close, asyncio.Future[Tensor]] | None = None
+        self._mean: tuple[AllReducePlan, asyncio.Future[Tensor]] | None = None
         self._is_closed = False
         neighbors[steps.slot] = self
 
@@ -200,7 +200,7 @@ class StepDriver:
         """Send the protocol's pending messages and handle its events."""
         if self._is_closed:
             return
-        self.steps.drain(self._send, self._carry_out)
+        self.steps.drain(self._send, self._run_forward)
         if self._timer is not None:
             self._timer.cancel()
         when = self.steps.next_at()
@@ -212,7 +212,7 @@ class StepDriver:
         else:
             self._transport.send(peer, encode(message))
 
-    def _carry_out(self, event: StepEvent) -> None:
+    def _run_forward(self, event: StepEvent) -> None:
         match event:
             case Transfer(close):
                 if self._adding is not None and self._adding[0] == close.step:
@@ -307,24 +307,24 @@ class StepDriver:
 
     # large vectors
 
-    async def _sum(self, close: Close) -> None:
+    async def _sum(self, close: AllReducePlan) -> None:
         """All-reduce a large gradient with the other peers, and report the outcome to the leader."""
         async with self._summing:
             machines = {*close.weights, *close.receivers}
             if close.shapes and self.steps.ratio and len(machines) > 1:
-                total, lost = await self._factors.add_up(close, self._vector)
+                total, lost = await self._factors.all_reduce(close, self._vector)
             elif self._neighbors.keys() >= machines:
                 lost = None
                 # A peer that leaves must not cancel the all-reduce for the others.
                 shared = self._neighbors[close.owners[0]].mean_of_neighbors(close)
                 total = await asyncio.shield(shared)
             else:
-                self.has_rounded |= close.wire != "fp32"
-                total, lost = await self._vectors.add_up(close, self._vector)
+                self.has_quantized |= close.wire != "fp32"
+                total, lost = await self._vectors.all_reduce(close, self._vector)
             self.steps.transferred(close, total, lost, self.now)
             self._handle()
 
-    def mean_of_neighbors(self, close: Close) -> asyncio.Future[Tensor]:
+    def mean_of_neighbors(self, close: AllReducePlan) -> asyncio.Future[Tensor]:
         """Return the mean of the gradients of a step whose peers are all in this process. It is computed once for all of them."""
         if self._mean is None or self._mean[0] != close:
             weights = {owner: close.weights[owner] for owner in close.owners}

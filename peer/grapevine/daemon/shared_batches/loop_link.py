@@ -15,19 +15,29 @@ from torch import Tensor
 
 from grapevine.allreduce.vector_sum import time_limit
 from grapevine.channel.connection import ENCODING, Message
-from grapevine.channel.messages import Advanced, DaemonFailed, Export, Exported, Finish, Interrupt, Left, Save, Saved
+from grapevine.channel.messages import (
+    DaemonFailed,
+    Export,
+    Exported,
+    Finish,
+    Interrupt,
+    LeftCluster,
+    ProgressReport,
+    SaveState,
+    StateWritten,
+)
 from grapevine.channel.shared_batches import (
     CheckpointState,
-    Memory,
-    Project,
+    GradientReduced,
+    PeerIdle,
+    ProjectGradient,
     Ready,
-    Resting,
     Restore,
-    Skipping,
+    SharedVectorFile,
     Start,
-    Step,
+    StepGradient,
+    StillSkipping,
     StopSkipping,
-    Summed,
     TrainingEnded,
 )
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_bytes, take_vector
@@ -84,7 +94,7 @@ class LoopLink:
         self.total, self.new = Work(), Work()
         self.is_complete = self.was_interrupted = False
         self.is_stopped: Callable[[], bool] = lambda: False
-        self.on_advanced: Callable[[Advanced], object] = lambda advanced: None
+        self.on_advanced: Callable[[ProgressReport], object] = lambda advanced: None
         self._socket = ScriptSocket(connection)
         self._on_finished = on_finished
         self._events = asyncio.get_running_loop()
@@ -94,7 +104,7 @@ class LoopLink:
         self._transfer_began_at = self._short_skip_until = 0.0
         self._waiting: Tensor | None = None  # the vector that is being all-reduced
         self._scratch: Tensor | None = None  # scratch memory of `--compress`, while the loop waits
-        self._projected: tuple[int, asyncio.Event] = 0, asyncio.Event()  # of the last `Project`
+        self._projected: tuple[int, asyncio.Event] = 0, asyncio.Event()  # of the last `ProjectGradient`
         self._export: asyncio.Future[Tensor | None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -137,28 +147,28 @@ class LoopLink:
                 self._spawn(self._resume(message, self.checkpoints), "read a checkpoint")
             case Ready():
                 self._begin(message)
-            case Skipping() if self.stepping.steps.has_ended and not self.stepping.steps.is_member:
+            case StillSkipping() if self.stepping.steps.has_ended and not self.stepping.steps.is_member:
                 self.send(StopSkipping())
-            case Skipping() if self._events.time() > self._short_skip_until:
+            case StillSkipping() if self._events.time() > self._short_skip_until:
                 self.stepping.steps.waive_hold()
             case CheckpointState() if self.checkpoints is not None:
                 self.checkpoints.save(message, self.stepping.steps.next_step)
-            case Memory(number, path, num_elements):
+            case SharedVectorFile(number, path, num_elements):
                 self._vectors[number] = take_vector(Path(path), num_elements, torch.float32)
-            case Step():
+            case StepGradient():
                 self._add(message)
-            case Project(number) if number == self._projected[0]:
+            case ProjectGradient(number) if number == self._projected[0]:
                 self._projected[1].set()
-            case Saved(path):
+            case StateWritten(path):
                 self.stepping.saved(take_bytes(path))
             case Exported(path):
                 self._exported(take_bytes(path) if path else None)
-            case Advanced():
+            case ProgressReport():
                 self.on_advanced(message)
             case Interrupt():
                 self.was_interrupted = True
             case Finish() if self.is_stopped():
-                self.send(Left())
+                self.send(LeftCluster())
             case Finish():
                 self.is_complete = True
                 self.stepping.end()
@@ -202,7 +212,7 @@ class LoopLink:
         new, self.new = self.new, Work()
         return new
 
-    def _add(self, step: Step) -> None:
+    def _add(self, step: StepGradient) -> None:
         self._waiting = vector = self._vectors[step.memory]
         alone, steps = step.alone, self.stepping.steps
         self.count(alone.num_steps, step.samples + alone.samples, step.seconds + alone.seconds, step.loss)
@@ -217,7 +227,7 @@ class LoopLink:
             return None
         scratch[: len(mean)] = mean
         number, answered = self._projected = self._projected[0] + 1, asyncio.Event()
-        self.send(Project(number))
+        self.send(ProjectGradient(number))
         with suppress(TimeoutError):
             async with asyncio.timeout(time_limit(0)):
                 await answered.wait()
@@ -255,12 +265,14 @@ class LoopLink:
                 self.count(1)
                 alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
-                summed = Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
+                summed = GradientReduced(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
                 if self.checkpoints is not None and self.checkpoints.saver.take_due(self._events.time()):
                     summed = summed._replace(needs_checkpoint=True)
                 self._answer(
                     done.vector,
-                    summed._replace(has_rounded=self.stepping.has_rounded, round_trip=self.stepping.pace.round_trip),
+                    summed._replace(
+                        has_quantized=self.stepping.has_quantized, round_trip=self.stepping.pace.round_trip
+                    ),
                 )
             case Load(is_final):
                 self.send(Restore(str(self._state), steps.share, is_final))
@@ -271,16 +283,16 @@ class LoopLink:
                     now + SHORT_SKIP_SECONDS + SHORT_SKIP_TRANSFERS * (now - self._transfer_began_at)
                 )
             case Rested(link_seconds):
-                self.send(Resting(link_seconds))
+                self.send(PeerIdle(link_seconds))
             case Donate():
-                self.send(Save())
+                self.send(SaveState())
             case Ended(has_model):
                 self.is_complete = True
                 self.send(TrainingEnded(has_model))
             case Failed(sentence, is_refusal):
                 self.send(DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
 
-    def _answer(self, vector: Tensor | None, message: Summed) -> None:
+    def _answer(self, vector: Tensor | None, message: GradientReduced) -> None:
         """Write the all-reduce result into the vector for which the loop waits, and send the message."""
         waiting = self._waiting
         if vector is None or waiting is None:

@@ -18,11 +18,11 @@ from grapevine.checkpoints.log_files import LogWriter, read_records
 from grapevine.daemon.script_saving import ScriptSaver
 from grapevine.daemon.shared_calls.log_store import ADVICE
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.facts import add_downtime
-from grapevine.protocols.shared_calls.log import Log
-from grapevine.protocols.shared_calls.member import Member, Saved
-from grapevine.protocols.shared_calls.messages import Fact, Position
-from grapevine.protocols.shared_calls.records import Record, position_of, record_of, take_batch
+from grapevine.protocols.shared_calls.log import ReplicatedLog
+from grapevine.protocols.shared_calls.member import Member, StateSaved
+from grapevine.protocols.shared_calls.messages import Position, SharedValue
+from grapevine.protocols.shared_calls.records import LogRecord, position_of, record_of, take_batch
+from grapevine.protocols.shared_calls.shared_values import add_downtime
 from grapevine.system.exit_codes import ConfigError
 
 #: How long the thread that writes a checkpoint waits for the event loop.
@@ -38,7 +38,7 @@ class CallCheckpoints:
         log: The peer's log.
     """
 
-    def __init__(self, request: ClusterRequest, seed: int, log: Log) -> None:
+    def __init__(self, request: ClusterRequest, seed: int, log: ReplicatedLog) -> None:
         self._saver = ScriptSaver(request)
         self._seed = seed
         self._log = log
@@ -57,7 +57,7 @@ class CallCheckpoints:
         """
         if (found := await asyncio.to_thread(self._saver.read_newest)) is None:
             return
-        facts: list[Fact] = []
+        facts: list[SharedValue] = []
         records = _records_of(found, facts)
         try:
             while batch := (await asyncio.to_thread(take_batch, records))[0]:
@@ -77,14 +77,16 @@ class CallCheckpoints:
         if not member.status.has_ended and self._saver.take_due(now):
             member.request_state()
 
-    def save(self, saved: Saved, state: Tensor | None) -> None:
+    def save(self, saved: StateSaved, state: Tensor | None) -> None:
         """Write a checkpoint on a background thread. `state` is None if the script could not save it."""
         offer = saved.offer
         header = files.Header(offer.position, saved.frontier, offer.steps, self._seed, self._saver.words, {})
         write = None if state is None else partial(self._write, header, saved, state)
         self._saver.save(header, write, offer.seconds, is_final=offer.is_final)
 
-    def _write(self, header: files.Header, saved: Saved, state: Tensor, newest: files.Header | None) -> files.Header:
+    def _write(
+        self, header: files.Header, saved: StateSaved, state: Tensor, newest: files.Header | None
+    ) -> files.Header:
         """Write a checkpoint, and return its header. Reuse the log files of `newest` if possible. A final checkpoint has no log."""
         header = header._replace(sources=json.loads(saved.offer.sources))
         if saved.offer.is_final:
@@ -99,14 +101,14 @@ class CallCheckpoints:
     def _can_extend(self, newest: files.Header) -> bool:
         return newest.seed == self._seed and self._writer.can_extend(newest)
 
-    def _batches(self, after: Position, last: Position) -> Iterator[list[Record]]:
+    def _batches(self, after: Position, last: Position) -> Iterator[list[LogRecord]]:
         """Yield a range of the log to the writer thread. Each batch is read on the event loop, which owns the log. Raises OSError."""
         while after < last:
             future = asyncio.run_coroutine_threadsafe(self._batch(after, last), self._event_loop)
             batch, after = future.result(BATCH_SECONDS)
             yield batch
 
-    async def _batch(self, after: Position, last: Position) -> tuple[list[Record], Position]:
+    async def _batch(self, after: Position, last: Position) -> tuple[list[LogRecord], Position]:
         batch = self._log.batch(after, last)
         if after < self._log.forgotten:
             raise OSError(errno.EIO, "a part of the log is lost, because the temporary folder was full or unusable")
@@ -117,10 +119,10 @@ class CallCheckpoints:
         await self._saver.finish()
 
 
-def _records_of(checkpoint: files.Checkpoint, facts: list[Fact]) -> Iterator[Record]:
+def _records_of(checkpoint: files.Checkpoint, facts: list[SharedValue]) -> Iterator[LogRecord]:
     """Yield the log records of a checkpoint in any format, and append its shared values to `facts`."""
     for message in checkpoint.messages():
-        if isinstance(message, Fact):
+        if isinstance(message, SharedValue):
             facts.append(message)
         else:
             yield record_of(message)

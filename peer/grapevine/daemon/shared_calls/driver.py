@@ -16,15 +16,31 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.host_sum import HostSum
+from grapevine.allreduce.host_sum import HostReduce
 from grapevine.channel.shared_memory import make_file, remove_file, take_bytes
 from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.script_socket import ScriptSocket
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
-from grapevine.daemon.shared_calls.sums import CallSums
-from grapevine.protocols.shared_calls.member import Action, Download, Member, Reduce, Reply, Saved
-from grapevine.protocols.shared_calls.messages import Ask, Measure, Message, Probe, Progress, Totals, decode, encode
+from grapevine.daemon.shared_calls.sums import CallReducer
+from grapevine.protocols.shared_calls.member import (
+    Action,
+    DownloadState,
+    Member,
+    ReplyToScript,
+    StartAllReduce,
+    StateSaved,
+)
+from grapevine.protocols.shared_calls.messages import (
+    Message,
+    Probe,
+    ProbeRequest,
+    ScriptRequest,
+    ScriptTotals,
+    StreamProgress,
+    decode,
+    encode,
+)
 from grapevine.system.run_queue import waited_seconds
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
@@ -66,11 +82,11 @@ class CallDriver:
         transport: Transport,
         neighbors: dict[int, CallDriver],
         addresses: Mapping[int, str],
-        on_totals: Callable[[Totals, Totals], object],
+        on_totals: Callable[[ScriptTotals, ScriptTotals], object],
         changes: PlanEvents,
     ) -> None:
         self.member = member
-        self.totals = Totals()
+        self.totals = ScriptTotals()
         self.state: Tensor | None = None
         self.checkpoints: CallCheckpoints | None = None
         self._is_closed = False
@@ -82,7 +98,7 @@ class CallDriver:
         self._event_loop = asyncio.get_running_loop()
         self._script: ScriptSocket | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
-        self.sums = CallSums(
+        self.sums = CallReducer(
             member.slot,
             transport,
             lambda: {slot: each.sums for slot, each in neighbors.items()},
@@ -156,17 +172,17 @@ class CallDriver:
 
     def _receive(self, peer: int, message: Message) -> None:
         if not self._is_closed:
-            if isinstance(message, Measure) or (isinstance(message, Probe) and not message.num_left):
+            if isinstance(message, ProbeRequest) or (isinstance(message, Probe) and not message.num_left):
                 self.member.peers.waited = waited_seconds()
             self.member.receive(peer, message, self._event_loop.time())
             self._flush()
 
     def _on_request(self, ask: Message) -> None:
         """Handle a message from the script: map the files that it names, and pass it on to the protocol."""
-        if isinstance(ask, Progress):
+        if isinstance(ask, StreamProgress):
             self.sums.fill(ask)
             return
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, ScriptRequest)
         self.sums.leave_stream()
         self.sums.dtype = torch.bfloat16 if ask.is_half else torch.float32
         if ask.vector:
@@ -231,20 +247,20 @@ class CallDriver:
     def _execute(self, action: Action) -> None:
         """Execute one action of the protocol, in the background if it could block."""
         match action:
-            case Reduce(_, close, route, can_take_part=False):
+            case StartAllReduce(_, close, route, can_take_part=False):
                 self.sums.refuse(close, route)
-            case Reduce(_, close, route):
+            case StartAllReduce(_, close, route):
                 self._spawn(self._reduce(action, self.sums.join(close, route)), "all-reduce a vector")
-            case Download():
+            case DownloadState():
                 self._spawn(self._download(action), "fetch a state")
-            case Saved(offer) if self.checkpoints is not None:
+            case StateSaved(offer) if self.checkpoints is not None:
                 self.checkpoints.save(action, self.state if offer.num_bytes else None)
-            case Reply(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
+            case ReplyToScript(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
                 reply = partial(self._write, encode(view._replace(has_vector=True)))
                 self.sums.deliver(sum_at, reply, is_short=len(view.data) <= INLINE_BYTES)
-            case Reply(view) if len(view.data) > INLINE_BYTES:
+            case ReplyToScript(view) if len(view.data) > INLINE_BYTES:
                 self._writer.submit(self._write, encode(view))
-            case Reply(view):
+            case ReplyToScript(view):
                 self._write(encode(view))
 
     def _write(self, data: bytes) -> None:
@@ -256,19 +272,19 @@ class CallDriver:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _reduce(self, reduce: Reduce, host: HostSum | None) -> None:
+    async def _reduce(self, reduce: StartAllReduce, host: HostReduce | None) -> None:
         """Wait for an all-reduce, and notify the protocol even if it failed."""
         self.member.peers.num_transfers += 1
         try:
             if host is not None:
-                await self.sums.add_up(host, reduce.position, reduce.close, reduce.route)
+                await self.sums.all_reduce(host, reduce.position, reduce.close, reduce.route)
         except Exception:  # the script then computes the result itself
             log.exception("peer %d can't all-reduce a vector", self.member.slot)
         self.member.peers.num_transfers -= 1
         self.member.reduced(reduce.position, self._event_loop.time())
         self._flush()
 
-    async def _download(self, download: Download) -> None:
+    async def _download(self, download: DownloadState) -> None:
         """Download another peer's training state to a file, and notify the protocol even if that failed."""
         file = ""
         try:

@@ -18,7 +18,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from grapevine.protocols.shared_calls.records import WINDOW_BYTES, Record
+from grapevine.protocols.shared_calls.records import WINDOW_BYTES, LogRecord
 from grapevine.system.own_process import print_notice
 
 #: The store leaves this space for the files of the script, or a tenth of a small disk.
@@ -43,7 +43,7 @@ ADVICE: Final = "Free some space, or set TMPDIR to a folder on a larger disk"
 
 
 class LogStore:
-    """An SQLite implementation of `Store`. The database file is created at the first write.
+    """An SQLite implementation of `RecordStore`. The database file is created at the first write.
 
     Args:
         window_bytes: How many bytes of the newest large values to keep in each retention tier.
@@ -73,7 +73,7 @@ class LogStore:
         weakref.finalize(self, database.close)
         return database
 
-    def append(self, records: Sequence[Record]) -> None:
+    def append(self, records: Sequence[LogRecord]) -> None:
         """Add records and drop expired large values, in one transaction. Raises OSError, also if the disk is almost full."""
         stops = self._stops.copy()
         entries = []
@@ -98,8 +98,8 @@ class LogStore:
         self.end = records[-1].key
         self._stops = stops
 
-    def records(self, first: bytes, last: bytes) -> Iterator[Record]:
-        return map(Record._make, self._select(RECORDS, first, last))
+    def records(self, first: bytes, last: bytes) -> Iterator[LogRecord]:
+        return map(LogRecord._make, self._select(RECORDS, first, last))
 
     def timings(self, first: bytes, last: bytes) -> Iterator[tuple[float, float]]:
         return self._select(TIMINGS, first, last)

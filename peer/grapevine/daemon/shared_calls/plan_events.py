@@ -6,8 +6,8 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from grapevine.members.script_status import LIMITS
-from grapevine.protocols.shared_calls.messages import Cost, Plan
+from grapevine.members.script_status import BOTTLENECKS
+from grapevine.protocols.shared_calls.messages import CallCost, ShardingPlan
 from grapevine.system.logs import event
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ class PlanEvents:
         self._slot = slot
         self._spans = spans
         self._leader: int | None = None
-        self._plan = Plan()
+        self._plan = ShardingPlan()
         self._obstacles: set[str] = set()  # the bottlenecks reported since the shards last changed
 
     def report_leader(self, leader: int, step: int) -> None:
@@ -37,7 +37,7 @@ class PlanEvents:
             if self._spans is not None:
                 self._spans.change("leader", fields)
 
-    def report_plan(self, plan: Plan, costs: Mapping[int, Cost], step: int) -> None:
+    def report_plan(self, plan: ShardingPlan, costs: Mapping[int, CallCost], step: int) -> None:
         """Report the plan if its shards changed, or if it has a bottleneck that was not reported yet."""
         before, self._plan = self._plan, plan
         if plan is before:
@@ -56,10 +56,10 @@ class PlanEvents:
             self._spans.change("plan", fields)
 
 
-def _describe(plan: Plan, costs: Mapping[int, Cost]) -> str:
+def _describe(plan: ShardingPlan, costs: Mapping[int, CallCost]) -> str:
     """Describe how each call signature is sharded, or why it is replicated."""
     modes = dict.fromkeys(costs, "replicated (still being timed, or peers are not ready)")
-    modes |= {kind: f"replicated ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
+    modes |= {kind: f"replicated ({BOTTLENECKS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
     for kind, team in plan.teams.items():
         modes[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
     return (
@@ -68,7 +68,7 @@ def _describe(plan: Plan, costs: Mapping[int, Cost]) -> str:
     )
 
 
-def _describe_signature(cost: Cost | None) -> str:
+def _describe_signature(cost: CallCost | None) -> str:
     """Describe a call signature by its module, batch size and measured times."""
     if cost is None:
         return "other forward passes"

@@ -18,10 +18,10 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close
-from grapevine.allreduce.host_sum import DECISION_SECONDS, INLINE, HostSum, SumFailed
-from grapevine.allreduce.vector_sum import MIN_LATE_SECONDS, VectorSum, time_limit
-from grapevine.protocols.shared_calls.messages import FAILED, Position, Progress, Route
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.allreduce.host_sum import DECISION_SECONDS, INLINE, HostReduce, ReduceFailed
+from grapevine.allreduce.vector_sum import MIN_LATE_SECONDS, VectorAllReduce, time_limit
+from grapevine.protocols.shared_calls.messages import FAILED, Position, Route, StreamProgress
 from grapevine.protocols.shared_calls.routes import between_node_leaders, role_of, senders_of
 from grapevine.transport.base import ExchangeKey, Transport
 
@@ -35,7 +35,7 @@ OVERTAKEN_SECONDS: Final = 2.0
 MAX_RANGE: Final = 1 << 21
 
 
-class CallSums:
+class CallReducer:
     """Performs one peer's side of the large all-reduces, including the work of the node leader if it has that role.
 
     Args:
@@ -54,9 +54,9 @@ class CallSums:
         self,
         slot: int,
         transport: Transport,
-        neighbors: Callable[[], Mapping[int, CallSums]],
+        neighbors: Callable[[], Mapping[int, CallReducer]],
         writer: Executor,
-        report: Callable[[Progress], object],
+        report: Callable[[StreamProgress], object],
     ) -> None:
         self.memory = torch.zeros(0, dtype=torch.uint8)
         self.dtype = torch.float32
@@ -65,11 +65,11 @@ class CallSums:
         self._neighbors = neighbors
         self._writer = writer
         self._report = report
-        self._remote = VectorSum(slot, transport)
+        self._remote = VectorAllReduce(slot, transport)
         self._lock = asyncio.Lock()  # a node leader's all-reduces use the same buffer
         self._contributors: set[int] = set()  # the contributors to the last all-reduce
-        self._sums: dict[int, HostSum] = {}  # the all-reduces that this peer leads, by serial number
-        self._stream: HostSum | None = None  # the all-reduce to which the script is streaming
+        self._sums: dict[int, HostReduce] = {}  # the all-reduces that this peer leads, by serial number
+        self._stream: HostReduce | None = None  # the all-reduce to which the script is streaming
         self._delivery: Future[object] | None = None  # the last write that was submitted to the thread
         self._buffered: dict[Position, tuple[Tensor, int]] = {}  # buffered results; the sum is tensor * factor
         self._total = torch.zeros(0)
@@ -80,8 +80,8 @@ class CallSums:
 
     # on every peer
 
-    def join(self, close: Close, route: Route) -> HostSum | None:
-        """Begin an all-reduce. Return the argument for `add_up`, or None if the daemon has nothing to do or can't take part."""
+    def join(self, close: AllReducePlan, route: Route) -> HostReduce | None:
+        """Begin an all-reduce. Return the argument for `all_reduce`, or None if the daemon has nothing to do or can't take part."""
         role = role_of(self._slot, route, close)
         size = close.size[0]
         if role == "group":
@@ -92,7 +92,7 @@ class CallSums:
         if host is None or (self._slot in host.senders and len(self._vector) < size):
             self.refuse(close, route)
             if role:  # the script must get its role first
-                asyncio.get_running_loop().call_soon(self._writer.submit, self._report, Progress(FAILED))
+                asyncio.get_running_loop().call_soon(self._writer.submit, self._report, StreamProgress(FAILED))
             return None
         if role:
             self._join_stream(host, size, has_vector=role != "member")
@@ -100,7 +100,7 @@ class CallSums:
             host.fill(self._slot, self._vector, size)
         return host
 
-    async def add_up(self, host: HostSum, position: Position, close: Close, route: Route) -> None:
+    async def all_reduce(self, host: HostReduce, position: Position, close: AllReducePlan, route: Route) -> None:
         """Run an all-reduce to its end, and buffer the result unless it was streamed. After a failure, there is no result."""
         role = role_of(self._slot, route, close)
         size = close.size[0]
@@ -120,7 +120,7 @@ class CallSums:
         if result is not None and is_valid and not role and has_room:
             self._buffered[position] = result
 
-    def _join_stream(self, host: HostSum, size: int, *, has_vector: bool) -> None:
+    def _join_stream(self, host: HostReduce, size: int, *, has_vector: bool) -> None:
         """Subscribe the script to the end of a streamed all-reduce and, with `has_vector`, to each range of the result."""
         self._stream = host
         vector = self._vector
@@ -128,7 +128,7 @@ class CallSums:
         def deliver(total: Tensor, part: slice, factor: int) -> None:
             _write(total[part], factor, vector[part])
             if part.stop < size:
-                self._report(Progress(part.stop))
+                self._report(StreamProgress(part.stop))
 
         def listen(total: Tensor, part: slice, factor: int) -> None:
             if self._stream is host:
@@ -140,9 +140,9 @@ class CallSums:
             if self._stream is host:
                 self._stream = None
                 if result.result() is None:  # the script must get its role first
-                    self._writer.submit(self._report, Progress(FAILED))
+                    self._writer.submit(self._report, StreamProgress(FAILED))
                 else:
-                    self._write_in_order(0, partial(self._report, Progress(size)))
+                    self._write_in_order(0, partial(self._report, StreamProgress(size)))
 
         if has_vector:
             host.listeners.append(listen)
@@ -155,7 +155,7 @@ class CallSums:
         else:
             self._delivery = self._writer.submit(work)
 
-    def fill(self, progress: Progress) -> None:
+    def fill(self, progress: StreamProgress) -> None:
         """Handle the script's report that more of its vector is ready, or that it aborted the all-reduce."""
         if self._stream is not None and progress.stop == FAILED:
             self._stream.fail()
@@ -168,20 +168,20 @@ class CallSums:
         if stream is not None:
             stream.fail()
 
-    def refuse(self, close: Close, route: Route) -> None:
+    def refuse(self, close: AllReducePlan, route: Route) -> None:
         """Decline an all-reduce, so that peers that depend on this one fail immediately instead of timing out."""
         self._transport.advance(ExchangeKey(close.step + 2, 0))
         is_needed = self._slot in close.owners or route.gates[self._slot] == self._slot
         if is_needed and (host := self._host_sum(close, route)) is not None:
             host.fail()
 
-    def _host_sum(self, close: Close, route: Route) -> HostSum | None:
+    def _host_sum(self, close: AllReducePlan, route: Route) -> HostReduce | None:
         """Return this host's local reduction for an all-reduce, creating it if needed. Return None if the node leader left."""
         if (node_leader := self._neighbors().get(route.gates[self._slot])) is None:
             return None
         if close.step not in node_leader._sums:
             grace = max(close.grace, MIN_LATE_SECONDS) if route.is_streamed else DECISION_SECONDS
-            node_leader._sums[close.step] = host = HostSum(
+            node_leader._sums[close.step] = host = HostReduce(
                 senders_of(node_leader._slot, route, close), close.size[0], grace
             )
             host.on_failure = lambda: node_leader._transport.advance(ExchangeKey(close.step + 2, 0))
@@ -191,7 +191,7 @@ class CallSums:
 
     # on the node leader
 
-    async def _run_as_node_leader(self, host: HostSum, close: Close, route: Route) -> None:
+    async def _run_as_node_leader(self, host: HostReduce, close: AllReducePlan, route: Route) -> None:
         """Reduce the vectors of this host, all-reduce them with any other hosts, and publish the result to the local peers."""
         size = close.size[0]
         between = between_node_leaders(route, close)
@@ -210,24 +210,24 @@ class CallSums:
                 total = self._memory_for(size)
                 start = 0
                 while start < size:
-                    _, stop = await host.add_up(start + 1, total, min(start + MAX_RANGE, size))
+                    _, stop = await host.all_reduce(start + 1, total, min(start + MAX_RANGE, size))
                     host.publish(total, slice(start, stop), 1)
                     start = stop
                 host.end((total, 1))
-            except SumFailed:
+            except ReduceFailed:
                 host.fail()
 
-    async def _all_reduce_between_hosts(self, host: HostSum, between: Close) -> None:
-        """Stream this host's sum into the all-reduce between hosts. Raises SumFailed."""
+    async def _all_reduce_between_hosts(self, host: HostReduce, between: AllReducePlan) -> None:
+        """Stream this host's sum into the all-reduce between hosts. Raises ReduceFailed."""
         total = self._memory_for(between.size[0]) if len(host.senders) > 1 else None
         factor = len(between.owners)
 
         async def local_sum(stop: int) -> Tensor:
-            return (await host.add_up(stop, total))[0]
+            return (await host.all_reduce(stop, total))[0]
 
         mean, _ = await self._remote.stream(between, local_sum, lambda mean, part: host.publish(mean, part, factor))
         if mean is None:
-            raise SumFailed
+            raise ReduceFailed
         host.end((mean, factor))
 
     async def _recycle_buffer(self) -> None:

@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grapevine.channel.reached import Reached
+from grapevine.channel.reached import ReachedStep
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.security.keyring import is_loopback
 from grapevine.system.own_process import print_notice
@@ -62,7 +62,7 @@ class SharedFolder:
         reached: Returns the progress of this peer's script.
     """
 
-    def __init__(self, address: str, words: Sequence[str], reached: Callable[[], Reached]) -> None:
+    def __init__(self, address: str, words: Sequence[str], reached: Callable[[], ReachedStep]) -> None:
         host = socket.gethostname() if is_loopback(address.rpartition(":")[0]) else ""
         key = hashlib.sha256(json.dumps([address, host, *words]).encode()).hexdigest()[:KEY_DIGITS]
         self._folder = Path.cwd() / f"{QUEUE}{key}"

@@ -14,7 +14,7 @@ from pathlib import Path
 from zlib import crc32
 
 from grapevine.channel.journal_place import JOURNALS, JournalPlace
-from grapevine.channel.reached import Reached
+from grapevine.channel.reached import ReachedStep
 from grapevine.channel.variables import CLUSTER
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.launch.folders.shared_folder import QUEUE, SharedFolder
@@ -78,7 +78,7 @@ class Workplaces:
         if self._request.seed is None:  # other peers may participate
             with suppress(OSError):  # then no peer can write results to this folder
                 address = os.environ.get(CLUSTER, self._request.addresses[0])
-                self._shared = SharedFolder(address, self._words, partial(Reached.load, self._folder))
+                self._shared = SharedFolder(address, self._words, partial(ReachedStep.load, self._folder))
         if (shared := self._shared) is not None:
             shared.begin(self._is_stopped)
         numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))
@@ -116,7 +116,7 @@ class Workplaces:
     def take_over(self, number: int) -> bool:
         """Publish the files of an additional worker if its run has ended without a site. Return whether they are now the results."""
         copy = self.copies[number]
-        if copy is None or not (reached := Reached.load(copy.folder)).missing_sites:
+        if copy is None or not (reached := ReachedStep.load(copy.folder)).missing_sites:
             return False
         try:
             copy.publish(reached.unsaved, has_ended=True)

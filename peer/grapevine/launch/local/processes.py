@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.channel.reached import ENDED_WITHOUT, Reached
+from grapevine.channel.reached import ENDED_WITHOUT, ReachedStep
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.channel.variables import (
     CLUSTER,
@@ -172,7 +172,7 @@ async def _run_workers(
             threads.submit(_print_gpus_of_single_worker)
         connections = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
         code, *others = await asyncio.gather(*ended)
-        if request.is_gossip and ExitCode.ABSENT in others and not (code or Reached.load(Path(files)).steps):
+        if request.is_gossip and ExitCode.ABSENT in others and not (code or ReachedStep.load(Path(files)).steps):
             code = ExitCode.ABSENT  # the others could not train without the first worker
         await asyncio.to_thread(warnings.finish)
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
@@ -221,7 +221,7 @@ def _after_first(
     with suppress(OSError):
         Path(files, INPUT_ENDED).touch()
     events, code = asyncio.get_running_loop(), ended[0].result()
-    is_site_lost = _has_crashed(code) and request.has_own_data and Reached.load(files).steps
+    is_site_lost = _has_crashed(code) and request.has_own_data and ReachedStep.load(files).steps
     if is_site_lost and request.seed is not None and not stopped.is_set():
         # No other host can write the model, so an additional worker must. If the script has a bug, they all fail soon.
         events.call_later(SAME_ERROR_SECONDS, announce_survivors)
@@ -237,7 +237,7 @@ def _has_crashed(code: int) -> bool:
 
 def _missing_sites(folder: Path, workers: Sequence[Worker]) -> str:
     """Return the notice for a run that has ended without one of its sites, or an empty string."""
-    if notice := Reached.load(folder).missing_sites:
+    if notice := ReachedStep.load(folder).missing_sites:
         return notice
     failed = [f"process {number}" for number, worker in enumerate(workers) if worker.has_failed]
     return f"{ENDED_WITHOUT} {' and '.join(failed)}, whose script failed" if failed else ""

@@ -11,8 +11,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.channel.gossip import LATER_PHASE, Averaged, Ended, Mixed, Moved
-from grapevine.channel.messages import Left
+from grapevine.channel.gossip import LATER_PHASE, LoopEnded, MeanReport, MixedModel, StepsReport
+from grapevine.channel.messages import LeftCluster
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, SendPhase
 from grapevine.launch.slots.start import Slot
@@ -54,14 +54,14 @@ async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> int:
     raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all hosts")
 
 
-async def skip_phase(script: ScriptConnection, steps: int) -> Left:
+async def skip_phase(script: ScriptConnection, steps: int) -> LeftCluster:
     """Reply to the script until it has ended its phase, and return the last reply. Its vector has the final model."""
-    ends: list[Ended] = []
+    ends: list[LoopEnded] = []
     script.on_ended = ends.append
-    while isinstance(moved := await script.request(), Moved | Lengths):
+    while isinstance(moved := await script.request(), StepsReport | Lengths):
         if isinstance(moved, Lengths):
             script.send(SitePlan(moved))
             continue
-        has_model, averaged = moved.leaves or not moved.steps, Averaged(is_premature=True, began=steps)
-        script.send(Mixed(has_model=has_model, position=LATER_PHASE, averaged=averaged))
-    return Left(goes_on=any(each.goes_on for each in ends))
+        has_model, averaged = moved.leaves or not moved.steps, MeanReport(is_premature=True, began=steps)
+        script.send(MixedModel(has_model=has_model, position=LATER_PHASE, averaged=averaged))
+    return LeftCluster(goes_on=any(each.goes_on for each in ends))

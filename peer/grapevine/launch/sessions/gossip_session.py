@@ -19,8 +19,8 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.assembly.parts import BAD_INPUT, make_schedule
-from grapevine.channel.gossip import Model
-from grapevine.channel.messages import Joined, Left
+from grapevine.channel.gossip import PhaseModel
+from grapevine.channel.messages import Joined, LeftCluster
 from grapevine.channel.shared_memory import take_vector
 from grapevine.checkpoints.phases import folder_of, next_run, phase_of
 from grapevine.checkpoints.script_checkpoints import seed_for
@@ -111,7 +111,7 @@ class GossipSession(Session):
 
     async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
         """Serve all phases of a loop. Raises Fatal."""
-        while isinstance(model := await loop.script.request(), Model):
+        while isinstance(model := await loop.script.request(), PhaseModel):
             file = ModelFile(model.path)
             vector = take_vector(Path(model.path), model.num_elements)
             self._have_stepped.add(loop.number)
@@ -128,7 +128,7 @@ class GossipSession(Session):
             loop.phase += 1
             loop.script.send(left)
 
-    async def _serve_phase(self, loop: _Loop, model: Model, vector: Tensor, slot: Slot) -> Left | Fatal:
+    async def _serve_phase(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Return how a phase has ended. Raises an error after which the search should try again."""
         self._has_slot[loop.number].set()
         if phase_of(slot.config.run) == loop.phase:
@@ -143,7 +143,7 @@ class GossipSession(Session):
             loop.script.send(left)
         return left
 
-    async def _train(self, loop: _Loop, model: Model, vector: Tensor, slot: Slot) -> Left | Fatal:
+    async def _train(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Run the peer of a phase, and return how the phase ended."""
         number, script, config = loop.number, loop.script, slot.config
         until = time.monotonic() + config.start_timeout

@@ -12,8 +12,8 @@ import threading
 from multiprocessing.connection import Connection, Listener
 from typing import Final, cast
 
-from grapevine.channel.connection import receive, send_at_once
-from grapevine.channel.messages import Enter
+from grapevine.channel.connection import receive, set_no_delay
+from grapevine.channel.messages import RegisterLoop
 
 #: The processes of `--local` do not shard steps shorter than this, because an all-reduce takes a quarter of this time, and each step has a
 #: fixed overhead. `--min-peers` forces them to try.
@@ -47,8 +47,8 @@ class ScriptListener:
                 entered = receive(connection)
             except Exception:  # the listener is closed, or another program of this host has connected without the key
                 continue
-            if isinstance(entered, Enter):
-                send_at_once(connection)
+            if isinstance(entered, RegisterLoop):
+                set_no_delay(connection)
                 self._events.call_soon_threadsafe(self._enter, entered.number, connection)
 
     def _enter(self, number: int, connection: Connection) -> None:

@@ -13,7 +13,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
-from grapevine.channel.messages import FOR_CALLS, DaemonFailed, Joined, Left, Others
+from grapevine.channel.messages import DEFAULT_ENGINE_OFFSET, DaemonFailed, Joined, LeftCluster, PeerCountChanged
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.shared_batches.checkpoints import LoopCheckpoints
 from grapevine.daemon.shared_batches.driver import FINAL_SECONDS, StepDriver
@@ -31,11 +31,11 @@ from grapevine.options.config import SCRIPT
 from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.options.run_names import run_id, seed_of
 from grapevine.protocols.shared_batches.steps import Steps
-from grapevine.protocols.shared_calls.leader import Options
-from grapevine.protocols.shared_calls.log import TAIL_BYTES, Log
+from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.log import TAIL_BYTES, ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import Totals
-from grapevine.protocols.shared_calls.replica import Replica
+from grapevine.protocols.shared_calls.messages import ScriptTotals
+from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.security.keyring import find_keyring, is_loopback
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
@@ -125,7 +125,7 @@ class Session:
                 if loop.checkpoints is not None:
                     await loop.checkpoints.saver.finish()
                 await loop.stepping.wait_until_needless()
-                loop.send(Left())
+                loop.send(LeftCluster())
                 host.request_stop("the training loop has ended", is_complete=True)
             elif loop.is_complete:
                 host.request_stop("the training is complete", is_complete=True)
@@ -146,7 +146,7 @@ class Session:
             calling.serve(calls)
             _report_others(host, loop, message.num_others)
 
-        calls = await listener.loop(number + FOR_CALLS)
+        calls = await listener.loop(number + DEFAULT_ENGINE_OFFSET)
         async with open_sharing_peer(slot, loop) as host:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._sharing.make_stepping(number, host, loop)
@@ -280,14 +280,14 @@ class Sharing:
         return stepping
 
     def make_calling(self, number: int, host: BasePeer, loop: LoopLink) -> CallDriver:
-        def count(before: Totals, now: Totals) -> None:
+        def count(before: ScriptTotals, now: ScriptTotals) -> None:
             steps, loss = max(now.steps - before.steps, 0), None if math.isnan(now.loss) else now.loss
             loop.count(steps, now.samples - before.samples, now.seconds - before.seconds, loss)
 
-        options = Options(self._min_peers, not self._request.full_precision)
+        options = LeaderOptions(self._min_peers, not self._request.full_precision)
         has_checkpoints = self._request.checkpoint is not None and not self._request.splits_loader
         # Additional processes keep more in memory, so the store gets the entries of the first one.
-        replica = Replica(Log(self._store, tail_bytes=2 * TAIL_BYTES if number else TAIL_BYTES))
+        replica = LogReplica(ReplicatedLog(self._store, tail_bytes=2 * TAIL_BYTES if number else TAIL_BYTES))
         member = Member(host.peer, options, host=self._number, is_secondary=number > 0, replica=replica)
         calling = CallDriver(
             member,
@@ -314,7 +314,7 @@ def _report_others(host: BasePeer, loop: LoopLink, before: int, peers: Sequence[
     if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count
         now = min(now, len(loop.stepping.steps.links))
     if now != before:
-        loop.send(Others(now, coordination.departure(peers)))
+        loop.send(PeerCountChanged(now, coordination.departure(peers)))
     if host.state in ("starting", "ready", "training"):
         asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now, coordination.ready())
 

@@ -22,8 +22,8 @@ from grapevine.members.script_status import (
     PROBLEMS,
     STATES,
     ScriptStatus,
+    recomputed_samples,
     representative,
-    rows_computed_again,
 )
 from grapevine.monitoring.report.figures import CLOSE_REASONS
 from grapevine.options.config import SCRIPT
@@ -215,7 +215,7 @@ class Screen:
 
 def _table(rows: Sequence[Row], width: int, scripts: Sequence[ScriptStatus], *, plain: bool) -> Table:
     """Build the table for `rows`. `scripts` has the statuses of all scripts, including those that are not shown."""
-    columns, again = SCRIPT_COLUMNS if scripts else COLUMNS, rows_computed_again(scripts)
+    columns, again = SCRIPT_COLUMNS if scripts else COLUMNS, recomputed_samples(scripts)
     mark = SERVER_MARK if width >= MIN_MARKED_WIDTH and any(row.is_parameter_server for row in rows) else ""
     width -= len(mark)
     headers = {name: header for name, (header, min_width) in columns.items() if width >= min_width}

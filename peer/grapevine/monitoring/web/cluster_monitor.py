@@ -19,7 +19,7 @@ from grapevine.assembly.parts import in_effect
 from grapevine.members.digest import NUMBERS, Digest, publish_every
 from grapevine.members.links import LinkStatus, Pair, by_pair
 from grapevine.members.records import Held, NewRecord
-from grapevine.members.script_status import ScriptStatus, representative, rows_computed_again
+from grapevine.members.script_status import ScriptStatus, recomputed_samples, representative
 from grapevine.monitoring.report.event_log import Event, EventLog
 from grapevine.monitoring.report.recent_rounds import LossCurve, RecentRounds, loss_point, mean_loss
 from grapevine.options.config import SCRIPT, Config
@@ -292,7 +292,7 @@ def _of_scripts(monitor: ClusterMonitor, now: float) -> dict[str, Any]:
         for j, held in monitor.held.items()
         if j in scripts and (j == monitor.peer or now - held.published_at < FORGET_AFTER * monitor.every)
     )
-    return {"script": chosen and _script(chosen), "computed_again": rows_computed_again(scripts.values())}
+    return {"script": chosen and _script(chosen), "computed_again": recomputed_samples(scripts.values())}
 
 
 def _script(script: ScriptStatus) -> dict[str, Any]:

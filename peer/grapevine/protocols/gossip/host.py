@@ -1,6 +1,7 @@
 """The interpreter that runs the rounds of all algorithms, for real and for simulated peers. It has no clock, socket or thread.
 
-An algorithm yields effects (effects.py). `Host` contains the rules for them: when a round closes, how long a peer waits for a neighbour,
+An algorithm yields effects (effects.py).
+`RoundInterpreter` contains the rules for them: when a round closes, how long a peer waits for a neighbour,
 what happens after a loss, and how the time of a round is counted. It turns each effect into simple actions, which a driver executes. The
 drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
 
@@ -124,7 +125,7 @@ Actions: TypeAlias = Generator[Action, Any, T]
 
 
 class Driver(Protocol):
-    """What a `Host` needs from the daemon or the simulator besides actions. These methods return at once."""
+    """What a `RoundInterpreter` needs from the daemon or the simulator besides actions. These methods return at once."""
 
     def round_begins(self, round: int) -> None: ...
 
@@ -137,12 +138,12 @@ class Driver(Protocol):
     def typical_round_seconds(self) -> float: ...
 
     def update_view(self) -> None:
-        """Call `Host.update_view` now, and again at the time that it returns."""
+        """Call `RoundInterpreter.update_view` now, and again at the time that it returns."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoundSettings:
-    """The options of a `Host`.
+    """The options of a `RoundInterpreter`.
 
     Attributes:
         drains: Whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
@@ -161,7 +162,7 @@ class RoundSettings:
         return max(self.start_timeout, self.round_timeout)
 
 
-class Host:
+class RoundInterpreter:
     """Runs the rounds of one peer. The number of the round is `Coordination.round`.
 
     Attributes:
@@ -272,7 +273,7 @@ class Host:
             self.mixing += self._now - started
             if isinstance(step, Update):
                 break
-            answer = yield from self._carry_out(step)
+            answer = yield from self._run_forward(step)
         self.gradients = None
         if step.dropped:
             self._driver.revoke(step.dropped, "dropped")
@@ -288,7 +289,7 @@ class Host:
             self._driver.update_view()
         return RoundReport.of(plan, step, coordination, timing, algorithm.state)
 
-    def _carry_out(self, effect: Effect) -> Actions[Answer | None]:
+    def _run_forward(self, effect: Effect) -> Actions[Answer | None]:
         """Return the actions for an effect. Their result is the answer for the algorithm."""
         if isinstance(effect, Exchange):
             return self._finish_exchanges(self.exchanger.open(effect))

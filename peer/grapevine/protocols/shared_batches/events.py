@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_batches.messages import Done, Message, Origin
 
 
@@ -38,7 +38,7 @@ class More(NamedTuple):
 class Transfer(NamedTuple):
     """This peer's gradient must be all-reduced. The driver then calls `Steps.transferred`."""
 
-    close: Close
+    close: AllReducePlan
 
 
 class Copy(NamedTuple):
@@ -127,7 +127,7 @@ class Host:
     def emit(self, event: StepEvent) -> None:
         self.events.append(event)
 
-    def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[StepEvent], object]) -> None:
+    def drain(self, send: Callable[[int, Message], object], run_forward: Callable[[StepEvent], object]) -> None:
         """Dispatch all pending messages and events, including those produced while dispatching."""
         while self.outbox or self.events:
             messages, self.outbox[:] = self.outbox[:], []
@@ -135,4 +135,4 @@ class Host:
                 send(peer, message)
             events, self.events[:] = self.events[:], []
             for event in events:
-                carry_out(event)
+                run_forward(event)

@@ -3,7 +3,8 @@
 It waits until all peers have sent their gradients, or until a deadline (`Stragglers`). It does not wait for a straggler again before that
 peer has caught up. A peer that joins gets the state of another one directly after a step.
 
-Small gradients are sent to the leader, which sends back the mean gradient. Large ones are all-reduced directly between the peers (`Close`).
+Small gradients are sent to the leader, which sends back the mean gradient.
+Large ones are all-reduced directly between the peers (`AllReducePlan`).
 
     STARTING --> COLLECTING <--> REDUCING        each of them <--> PAUSED
 
@@ -18,7 +19,7 @@ from typing import Final, NamedTuple
 
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_batches.leading.deadlines import Deadlines
 from grapevine.protocols.shared_batches.leading.history import History
 from grapevine.protocols.shared_batches.leading.open_step import OpenStep
@@ -451,7 +452,9 @@ class Leader:
         first = next(iter(step.gradients.values()))
         size, about = (first.num_elements, first.about.num_exact), first.about
         wire, grace = self.planner.wire.format(first.num_elements), self._deadlines.grace()
-        close = Close(self.origin.step, attempt, weights, receivers, size, wire, about.kind, grace, about.shapes)
+        close = AllReducePlan(
+            self.origin.step, attempt, weights, receivers, size, wire, about.kind, grace, about.shapes
+        )
         step.begin_all_reduce(close, now)
         self.outbox += [(slot, close) for slot in (*weights, *receivers)]
 

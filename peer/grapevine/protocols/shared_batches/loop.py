@@ -10,7 +10,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from grapevine.allreduce.contribution import Contribution
-from grapevine.balancing.shards import Part
+from grapevine.balancing.shards import ShardRange
 from grapevine.protocols.shared_batches.events import (
     Load,
     More,
@@ -99,7 +99,7 @@ class Loop:
         self._rows, self._further = self._rows if redo.keeps else (), deque(redo.rows)
         self.resume(More(redo.keeps))
 
-    def take_rows(self, shard: Part, num_samples: int, *, is_late: bool) -> slice:
+    def take_rows(self, shard: ShardRange, num_samples: int, *, is_late: bool) -> slice:
         """Return the samples that a task computes next: its shard, or a straggler's samples after `More`."""
         self._batch_size = num_samples
         part = slice(*self._further.popleft()) if self._further else shard.of(num_samples)

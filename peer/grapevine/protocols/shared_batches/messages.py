@@ -11,15 +11,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import Contribution, Sum
-from grapevine.allreduce.decision import Close
-from grapevine.balancing.shards import EMPTY, Part, Share
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.balancing.shards import EMPTY, ShardAssignment, ShardRange
 from grapevine.wire.encoding import Amount, Number, valid
 from grapevine.wire.protobuf import ProtobufEncoding
 
 
-def _parts(value: dict[int, Part]) -> dict[int, Part]:
-    parts = {int(machine): Part(*part) for machine, part in value.items()}
+def _parts(value: dict[int, ShardRange]) -> dict[int, ShardRange]:
+    parts = {int(machine): ShardRange(*part) for machine, part in value.items()}
     valid(parts, parts and all(0 <= part.start <= part.stop <= 1 for part in parts.values()))
     return parts
 
@@ -65,17 +65,17 @@ class Plan(NamedTuple):
             count as equally fast.
     """
 
-    parts: Annotated[dict[Number, Part], _parts]
+    parts: Annotated[dict[Number, ShardRange], _parts]
     delay: Number
     resting: tuple[Number, ...] = ()
     too_far: dict[Number, Amount] = {}  # noqa: RUF012
     speeds: dict[Number, Amount] = {}  # noqa: RUF012
 
-    def share_of(self, machine: int) -> Share:
+    def share_of(self, machine: int) -> ShardAssignment:
         """Return one peer's view of the plan. Its shard is empty if it joined too late to be in the plan."""
         speed = self.speeds.get(machine, 1.0) if machine in self.parts else 0.0
         lacking = sum(1 - other for other in self.speeds.values())
-        return Share(
+        return ShardAssignment(
             self.parts.get(machine, EMPTY), self.delay, speed, len(self.parts), (*self.too_far.values(),), lacking
         )
 
@@ -201,13 +201,13 @@ class Done(NamedTuple):
     Attributes:
         before, after: The state of the model before and after it.
         donates_to: The peers to which the receiver must send its state after this step.
-        vector: The mean gradient; None if the peers have exchanged it in this attempt (`Close`), or if no peer has a gradient.
+        vector: The mean gradient; None if the peers have exchanged it in this attempt (`AllReducePlan`), or if no peer has a gradient.
         kind: The kind of the gradients.
     """
 
     before: Origin
     after: Origin
-    sum: Sum
+    sum: AllReduceResult
     plan: Plan | None
     donates_to: tuple[Number, ...]
     vector: Vector
@@ -303,7 +303,7 @@ Message: TypeAlias = (
     | Probe
     | Welcome
     | Gradient
-    | Close
+    | AllReducePlan
     | Have
     | Done
     | Offer

@@ -18,8 +18,8 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Contribution
-from grapevine.allreduce.decision import Close
-from grapevine.balancing.shards import Share
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.balancing.shards import ShardAssignment
 from grapevine.protocols.shared_batches.ending import Ending
 from grapevine.protocols.shared_batches.events import (
     Host,
@@ -81,9 +81,9 @@ class Steps:
         self._roles = Roles(host, rules, self._replica, self._ending, min_machines)
         self._worker = Worker(host, rules, self._replica, self._ending, self._roles)
 
-    def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[StepEvent], object]) -> None:
+    def drain(self, send: Callable[[int, Message], object], run_forward: Callable[[StepEvent], object]) -> None:
         """Dispatch all pending messages and events, including those produced while dispatching."""
-        self._host.drain(send, carry_out)
+        self._host.drain(send, run_forward)
 
     # the state, read-only
 
@@ -100,8 +100,8 @@ class Steps:
         return self._replica.plan
 
     @property
-    def share(self) -> Share:
-        return Share() if self.plan is None else self.plan.share_of(self.slot)
+    def share(self) -> ShardAssignment:
+        return ShardAssignment() if self.plan is None else self.plan.share_of(self.slot)
 
     @property
     def is_member(self) -> bool:
@@ -196,7 +196,7 @@ class Steps:
         """
         return self._roles.leading is not None and not self.num_behind and self._roles.leading.go_away()
 
-    def transferred(self, close: Close, vector: Tensor | None, lost: int | None, now: float) -> None:
+    def transferred(self, close: AllReducePlan, vector: Tensor | None, lost: int | None, now: float) -> None:
         """Handle the end of a `Transfer`.
 
         Args:

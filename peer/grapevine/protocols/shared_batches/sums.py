@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_batches.messages import (
     Done,
 )
@@ -23,14 +23,14 @@ class Sums:
         self.early: list[Done] = []
         self._last: dict[tuple[int, int], Tensor] = {}  # the last all-reduce, by its step and attempt
 
-    def begin(self, close: Close) -> None:
+    def begin(self, close: AllReducePlan) -> None:
         self.cancel(close.step)
         self.running.add((close.step, close.attempt))
 
     def cancel(self, step: int) -> None:
         self.running = {key for key in self.running if key[0] != step}
 
-    def end(self, close: Close, vector: Tensor | None) -> bool:
+    def end(self, close: AllReducePlan, vector: Tensor | None) -> bool:
         """Record the end of an all-reduce. Return False if it was cancelled."""
         key = close.step, close.attempt
         if key not in self.running:

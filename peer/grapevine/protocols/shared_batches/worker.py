@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_batches.ending import Ending
 from grapevine.protocols.shared_batches.events import (
     Begin,
@@ -67,7 +67,7 @@ class Worker:
         elif roles.role is not Role.CANDIDATE:
             roles.join(now)
 
-    def transferred(self, close: Close, vector: Tensor | None, lost: int | None, now: float) -> None:
+    def transferred(self, close: AllReducePlan, vector: Tensor | None, lost: int | None, now: float) -> None:
         if not self._replica.sums.end(close, vector):
             return  # this all-reduce is being repeated
         self._roles.heartbeats.restart(now)
@@ -94,9 +94,9 @@ class Worker:
         match message:
             case Welcome():
                 self._receive_welcome(message, now)
-            case Close() if self._has_changed_gradient(message):
+            case AllReducePlan() if self._has_changed_gradient(message):
                 roles.send(Have(message.step, message.attempt, self._host.slot), now)
-            case Close():
+            case AllReducePlan():
                 replica.sums.begin(message)
                 self._host.emit(Transfer(message))
             case Done():
@@ -121,7 +121,7 @@ class Worker:
             case Refused(sentence):
                 self._host.emit(Failed(sentence))
 
-    def _has_changed_gradient(self, close: Close) -> bool:
+    def _has_changed_gradient(self, close: AllReducePlan) -> bool:
         """Return whether an all-reduce needs a gradient of this peer to which it has added samples since."""
         if self._rules.stragglers != "redo" or self._host.slot not in close.owners:
             return False

@@ -6,7 +6,7 @@ the log (log.py).
 
 A leader collects the shards of the next entry, and reassigns those of stragglers (exchange.py). It also plans which forward passes are
 worth sharding (planning.py). A peer that is behind fast-forwards: its script reads results from the log instead of computing them
-(member.py), and then loads the weights of another peer (copying.py).
+(member.py), and then loads the weights of another peer (state_transfer.py).
 
 Any peer can compute any entry by itself, so no step needs a quorum. A lost leader, a network partition or a missing entry only costs time.
 Fingerprints detect peers whose weights or data diverged (fingerprints.py).

@@ -8,7 +8,16 @@ from typing import Final
 import numpy as np
 
 from grapevine.protocols.shared_calls.fingerprints import distance
-from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Compute, Division, Entry, Shards, Status, join, split
+from grapevine.protocols.shared_calls.messages import (
+    SMALL_BYTES,
+    ComputeShards,
+    LogEntry,
+    PeerStatus,
+    ShardReport,
+    ShardSizes,
+    join,
+    split,
+)
 
 #: The timeout for the first shard is IDLE_FACTOR times the usual duration, plus IDLE_SECONDS.
 IDLE_FACTOR: Final = 3.0
@@ -19,7 +28,7 @@ GRACE: Final = 1.5
 MIN_GRACE_SECONDS: Final = 0.15
 
 
-class Exchange:
+class ShardCollector:
     """Collects the shards of one forward pass or all-reduce, and merges them into a log entry.
 
     Args:
@@ -35,16 +44,16 @@ class Exchange:
     """
 
     def __init__(self, usual: float, now: float) -> None:
-        self.received: dict[int, Shards] = {}
+        self.received: dict[int, ShardReport] = {}
         self.late: set[int] = set()
         self.faulty: set[int] = set()
         self.opened_at = now
         self.was_delayed = False
         self._usual_seconds = usual
         self._first_at: float | None = None  # when the first computed shard arrived
-        self._reference: Shards | None = None  # a report that represents the majority
+        self._reference: ShardReport | None = None  # a report that represents the majority
         self._assigned: dict[int, int] = {}  # the peer that must compute each shard
-        self._due_at: dict[int, float] = {}  # the deadlines of pending `Compute` requests
+        self._due_at: dict[int, float] = {}  # the deadlines of pending `ComputeShards` requests
         self._suspect: int | None = None  # the only peer with a non-finite shard
         self._extra_seconds: dict[int, float] = {}
 
@@ -67,7 +76,7 @@ class Exchange:
         causes = set(map(reference.fingerprint.difference, fingerprints))
         return "weights" in causes or bool(is_training and "inputs" in causes)
 
-    def add(self, peer: int, shards: Shards, now: float) -> None:
+    def add(self, peer: int, shards: ShardReport, now: float) -> None:
         """Record a peer's report."""
         self.received[peer] = shards
         self._due_at.pop(peer, None)
@@ -99,7 +108,7 @@ class Exchange:
         if self._due_at.pop(peer, None) is not None:
             del self.received[peer]
 
-    def assign(self, statuses: Mapping[int, Status], now: float) -> Iterator[tuple[int, Compute]]:
+    def assign(self, statuses: Mapping[int, PeerStatus], now: float) -> Iterator[tuple[int, ComputeShards]]:
         """Assign the missing shards to peers that agree with the majority, and yield (peer, request) pairs.
 
         Call this only when `awaited` is empty.
@@ -135,7 +144,7 @@ class Exchange:
                 self._due_at[peer] = (
                     now + IDLE_SECONDS + 2 * IDLE_FACTOR * ratio * max(self.seconds, self._usual_seconds)
                 )
-                yield peer, Compute(reference.position, division, shards)
+                yield peer, ComputeShards(reference.position, division, shards)
 
     def _shards_of(self, peer: int) -> tuple[int, ...]:
         return tuple(shard for shard, assigned in self._assigned.items() if assigned == peer)
@@ -147,7 +156,7 @@ class Exchange:
                 for shard in shards:
                     del self._assigned[shard]
 
-    def _rank(self, peer: int, shard: int, division: Division) -> tuple[bool, bool, float]:
+    def _rank(self, peer: int, shard: int, division: ShardSizes) -> tuple[bool, bool, float]:
         """Return the sort key for choosing a shard's worker: punctual peers first, then its owner, then the earliest finisher.
 
         The size of a peer's own shard serves as an estimate of its speed.
@@ -155,7 +164,7 @@ class Exchange:
         samples = sum(division[each] for each in self._shards_of(peer) if each not in self.received[peer].shards)
         return peer in self.late, peer != shard, (samples + division[shard]) / max(division.get(peer, 0), 0.1)
 
-    def _majority(self, statuses: Mapping[int, Status]) -> Shards:
+    def _majority(self, statuses: Mapping[int, PeerStatus]) -> ShardReport:
         """Return a report that most peers agree with.
 
         Finite weights always win. Ties go to the weights that were loaded longest ago, and then to those closest to all others. A host's
@@ -164,9 +173,11 @@ class Exchange:
 
         def rank(peer: int) -> tuple[object, ...]:
             own = self.received[peer]
-            status = statuses.get(peer, Status())
+            status = statuses.get(peer, PeerStatus())
             votes = [
-                statuses.get(slot, Status()).is_secondary for slot, each in self.received.items() if _agree(own, each)
+                statuses.get(slot, PeerStatus()).is_secondary
+                for slot, each in self.received.items()
+                if _agree(own, each)
             ]
             counts = -votes.count(False), -len(votes)
             # Machines that have only drifted are closer to each other than to one with other data.
@@ -193,7 +204,7 @@ class Exchange:
         if self._suspect is None and len(non_finite) == 1:
             self._suspect = non_finite[0]
 
-    def entry(self, gap: float) -> Entry:
+    def entry(self, gap: float) -> LogEntry:
         """Merge the shards into a log entry, and update `faulty`. Call this once `assign` yields nothing.
 
         `gap` is the time since the previous entry. Large vectors are all-reduced separately, so their entry has no data.
@@ -213,16 +224,16 @@ class Exchange:
             with np.errstate(all="ignore"):
                 data = np.sum([np.frombuffer(each.data, np.float32) for each in used], axis=0).tobytes()
         position, name, fingerprint, _, division, *_ = reference
-        return Entry(position, name, fingerprint, division, sources, bool(reference.size), 0.0, gap, data)
+        return LogEntry(position, name, fingerprint, division, sources, bool(reference.size), 0.0, gap, data)
 
 
-def _agree(one: Shards, other: Shards) -> bool:
+def _agree(one: ShardReport, other: ShardReport) -> bool:
     """Return whether two reports describe the same operation, with matching fingerprints."""
     vectors = ((each.name, each.size, each.is_streamed, each.num_exact, each.is_half) for each in (one, other))
     return len({*vectors}) == 1 and not one.fingerprint.difference(other.fingerprint)
 
 
-def is_valid(shards: Shards) -> bool:
+def is_valid(shards: ShardReport) -> bool:
     """Return whether the fields of a report are consistent."""
     if not (set(shards.shards) <= shards.division.keys() and all(samples > 0 for samples in shards.division.values())):
         return False

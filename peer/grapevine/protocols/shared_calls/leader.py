@@ -11,27 +11,27 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from grapevine.allreduce.decision import Close
-from grapevine.balancing.links import MIN_PROBED, MIN_ROUNDED, is_bottleneck
-from grapevine.protocols.shared_calls.agreement import Agreement
-from grapevine.protocols.shared_calls.exchange import GRACE, Exchange
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.balancing.links import MIN_PROBED, MIN_QUANTIZED, is_bottleneck
+from grapevine.protocols.shared_calls.agreement import ShardingAgreement
+from grapevine.protocols.shared_calls.exchange import GRACE, ShardCollector
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     START,
-    Entry,
-    Heal,
+    BroadcastWeights,
+    LogEntry,
     Message,
+    NewEntry,
     Notice,
-    Plan,
+    PeerStatus,
     Position,
-    Result,
-    Shards,
-    Status,
-    Whole,
+    Replicate,
+    ShardingPlan,
+    ShardReport,
     encode,
 )
-from grapevine.protocols.shared_calls.planning import History, Network, make_plan
-from grapevine.protocols.shared_calls.probing import Probing
+from grapevine.protocols.shared_calls.planning import NetworkEstimate, PlanHistory, make_plan
+from grapevine.protocols.shared_calls.probing import LinkProber
 from grapevine.protocols.shared_calls.routes import group_obstacle, make_route
 
 #: How long the first training pass waits for the minimum number of peers.
@@ -55,7 +55,7 @@ NUM_LEADERS: Final = 256
 MAX_SERIAL: Final = 1 << 52
 
 
-class Options(NamedTuple):
+class LeaderOptions(NamedTuple):
     """The user's options that affect the leader.
 
     Attributes:
@@ -100,38 +100,38 @@ class Leader:
         send: Sends a message to a peer, which can be this one.
     """
 
-    def __init__(self, slot: int, options: Options, send: Callable[[int, Message], object]) -> None:
+    def __init__(self, slot: int, options: LeaderOptions, send: Callable[[int, Message], object]) -> None:
         self.options = options
-        self.plan = Plan()
-        self._history = History()
-        self._agreement = Agreement()
+        self.plan = ShardingPlan()
+        self._history = PlanHistory()
+        self._agreement = ShardingAgreement()
         self._slot = slot
         self._send = send
-        self._open: dict[Position, Exchange] = {}
+        self._open: dict[Position, ShardCollector] = {}
         self._committed: deque[tuple[Position, float]] = deque(maxlen=MAX_OPEN)
         self._punctuality: dict[int, _Punctuality] = {}
         # The recent duration of the slowest shard, by (call signature, whether the entry is an all-reduce).
         self._usual_seconds: dict[tuple[int, bool], float] = {}
-        self._probing = Probing()
+        self._probing = LinkProber()
         self._serial = 0
         self._contributors: set[int] = set()  # the peers that contributed to a large all-reduce so far
         self._planned_at = -math.inf
         self._began_at = math.inf
         self._announced: set[str] = set()
 
-    def add(self, peer: int, shards: Shards, now: float) -> None:
+    def add(self, peer: int, shards: ShardReport, now: float) -> None:
         """Record a peer's report. Call `proceed` afterwards."""
         self._serial = max(self._serial, min(shards.serial, MAX_SERIAL))
         if any(shards.position == position for position, _ in self._committed):
             return
         if shards.position not in self._open and len(self._open) < MAX_OPEN:
             usual = self._usual_seconds.get((shards.kind, bool(shards.size)), FIRST_SECONDS)
-            self._open[shards.position] = Exchange(usual, now)
+            self._open[shards.position] = ShardCollector(usual, now)
         for position, collector in self._open.items():
             if position == shards.position:
                 collector.add(peer, shards, now)
 
-    def follow(self, plan: Plan) -> None:
+    def follow(self, plan: ShardingPlan) -> None:
         """Adopt the current leader's plan while this peer is a follower."""
         self.plan = plan
         self._agreement.keep(())
@@ -151,11 +151,11 @@ class Leader:
         self._probing.forget(peer)
         self._contributors.discard(peer)
 
-    def proceed(self, statuses: Mapping[int, Status], now: float) -> float:
+    def proceed(self, statuses: Mapping[int, PeerStatus], now: float) -> float:
         """Commit all entries that are ready. Return the time by which this method must be called again."""
         return min((self._proceed(position, statuses, now) for position in sorted(self._open)), default=math.inf)
 
-    def _proceed(self, position: Position, statuses: Mapping[int, Status], now: float) -> float:
+    def _proceed(self, position: Position, statuses: Mapping[int, PeerStatus], now: float) -> float:
         """Advance one pending entry: wait for peers, reassign shards, or commit it. Return its next deadline."""
         collector = self._open[position]
         eligible = {slot for slot, status in statuses.items() if status.position <= position and not status.has_ended}
@@ -206,28 +206,28 @@ class Leader:
             self._commit(collector, statuses, now)
         return math.inf
 
-    def _replicate(self, decision: Whole) -> float:
+    def _replicate(self, decision: Replicate) -> float:
         """Make the peers replicate a forward pass. No entry is committed, because each peer logs a replicated pass itself."""
         for peer in self._open.pop(decision.position).received:
             self._send(peer, decision)
         return math.inf
 
-    def _has_known_contributors(self, collector: Exchange) -> bool:
+    def _has_known_contributors(self, collector: ShardCollector) -> bool:
         """Return whether all contributors took part in a large all-reduce before. Only then are their timeouts calibrated."""
         return {peer for peer, each in collector.received.items() if each.shards} <= self._contributors
 
-    def _cancel_stream(self, position: Position, statuses: Mapping[int, Status], now: float) -> None:
+    def _cancel_stream(self, position: Position, statuses: Mapping[int, PeerStatus], now: float) -> None:
         """Cancel a streamed all-reduce by committing an empty entry.
 
         The peers then retry with complete vectors, which allows missing shards to be reassigned.
         """
         del self._open[position]
         self._committed.append((position, now))
-        result = Result(None, None, encode(Entry(position, "")))
+        result = NewEntry(None, None, encode(LogEntry(position, "")))
         for peer in statuses:
             self._send(peer, result)
 
-    def _extra_seconds(self, peer: int, status: Status, is_new: bool) -> float:
+    def _extra_seconds(self, peer: int, status: PeerStatus, is_new: bool) -> float:
         """Return a peer's deadline extension, for its network latency and for catching up if it just joined."""
         last_position = self._committed[-1][0] if self._committed else ()
         is_joining = is_new or not self._punctuality_of(peer).on_time or last_position <= START
@@ -236,7 +236,7 @@ class Leader:
     def _punctuality_of(self, peer: int) -> _Punctuality:
         return self._punctuality.setdefault(peer, _Punctuality())
 
-    def _commit(self, collector: Exchange, statuses: Mapping[int, Status], now: float) -> None:
+    def _commit(self, collector: ShardCollector, statuses: Mapping[int, PeerStatus], now: float) -> None:
         """Build the entry from the collected shards, penalize stragglers, and broadcast the entry."""
         previous_at = self._committed[-1][1] if self.plan.teams and self._committed else collector.opened_at
         entry = collector.entry(now - previous_at)
@@ -266,10 +266,10 @@ class Leader:
                 if obstacle := group_obstacle(close, collector.received):
                     self._announce(f"--trusted-network has no effect, because {obstacle}", statuses)
             if collector.has_divergence:
-                self._send(min(entry.sources.values()), Heal(entry.position))
+                self._send(min(entry.sources.values()), BroadcastWeights(entry.position))
         is_steady = were_all_on_time and not (collector.late or collector.was_delayed)
         busy = max(each.busy for each in collector.received.values()) if is_steady else None
-        result = Result(close, close and make_route(close, statuses, collector.received), encode(entry), busy)
+        result = NewEntry(close, close and make_route(close, statuses, collector.received), encode(entry), busy)
         # The order matters. A straggler must get this entry before a plan that stops sharding the pass. The other peers need that plan
         # before they continue to their next pass.
         for peer in sorted(statuses.keys() - collector.received.keys()):
@@ -279,7 +279,9 @@ class Leader:
         for peer in sorted(collector.received):
             self._send(peer, result)
 
-    def _plan_all_reduce(self, entry: Entry, collector: Exchange, statuses: Mapping[int, Status]) -> Close:
+    def _plan_all_reduce(
+        self, entry: LogEntry, collector: ShardCollector, statuses: Mapping[int, PeerStatus]
+    ) -> AllReducePlan:
         """Choose the participants, the wire format and the grace period for the all-reduce of a large vector."""
         self._serial = (self._serial // NUM_LEADERS + 1) * NUM_LEADERS + self._slot % NUM_LEADERS
         weights = {peer: float(peer in entry.sources.values()) for peer in sorted(collector.received)}
@@ -289,12 +291,12 @@ class Leader:
         used = [collector.received[peer] for peer in entry.sources.values()]
         first = used[0]
         rate = self._probing.rate(statuses)
-        is_slow = first.size >= MIN_ROUNDED and is_bottleneck(4 * first.size / rate, collector.seconds)
+        is_slow = first.size >= MIN_QUANTIZED and is_bottleneck(4 * first.size / rate, collector.seconds)
         quantizes = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
         if quantizes and not first.are_factors:
             self._announce(QUANTIZATION_NOTICE, statuses)
         self._contributors.update(entry.sources.values())
-        return Close(
+        return AllReducePlan(
             self._serial,
             0,
             weights,
@@ -305,7 +307,7 @@ class Leader:
             (GRACE if first.is_streamed else 0.3) * collector.seconds,
         )
 
-    def _announce(self, text: str, statuses: Mapping[int, Status]) -> None:
+    def _announce(self, text: str, statuses: Mapping[int, PeerStatus]) -> None:
         """Make all peers print a message, unless it was printed before."""
         if text not in self._announced:
             self._announced.add(text)
@@ -314,7 +316,7 @@ class Leader:
 
     # the plan
 
-    def make_plan(self, statuses: Mapping[int, Status], now: float) -> None:
+    def make_plan(self, statuses: Mapping[int, PeerStatus], now: float) -> None:
         """Compute the sharding plan, and broadcast it if it changed or is due to be repeated."""
         running = {slot: status for slot, status in statuses.items() if not status.has_ended}
         largest = max(
@@ -327,8 +329,8 @@ class Leader:
             self._request_probe(now)
         # In an all-reduce among n hosts, each sends 2 (n - 1) / n vectors.
         rate = self._probing.rate(running) / max(2 - 2 / max(len(first_of_host), 1), 1.0)
-        gradient_rate = rate * (4 if self.options.may_round and largest >= 4 * MIN_ROUNDED else 1)
-        network = Network({slot: status.delay for slot, status in running.items()}, rate, gradient_rate)
+        gradient_rate = rate * (4 if self.options.may_round and largest >= 4 * MIN_QUANTIZED else 1)
+        network = NetworkEstimate({slot: status.delay for slot, status in running.items()}, rate, gradient_rate)
         ready = [
             slot
             for slot, status in running.items()
@@ -351,7 +353,7 @@ class Leader:
             for peer in statuses:
                 self._send(peer, plan)
 
-    def _is_ready(self, peer: int, status: Status, now: float) -> bool:
+    def _is_ready(self, peer: int, status: PeerStatus, now: float) -> bool:
         """Return whether a peer can be given shards. If others are already sharding, it must first report in time without a shard."""
         punctuality = self._punctuality_of(peer)
         if not status.position or status.is_resting or now < punctuality.paused_until:
@@ -369,7 +371,7 @@ class Leader:
         return is_in_team or (is_recent if is_sharding else status.is_near)
 
 
-def _required_peers(statuses: Mapping[int, Status]) -> set[int]:
+def _required_peers(statuses: Mapping[int, PeerStatus]) -> set[int]:
     """Return the peers that every entry waits for.
 
     These are the peers that requested a hold for a state transfer, and the primary peer if there is only one, since the user sees only its

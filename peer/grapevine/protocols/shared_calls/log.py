@@ -11,8 +11,8 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
-from grapevine.protocols.shared_calls.messages import START, Entry, Position, decode
-from grapevine.protocols.shared_calls.records import Record, key_of, position_of, record_of, take_batch
+from grapevine.protocols.shared_calls.messages import START, LogEntry, Position, decode
+from grapevine.protocols.shared_calls.records import LogRecord, key_of, position_of, record_of, take_batch
 
 #: The memory budget for the newest entries. Older ones move to the store on disk.
 TAIL_BYTES: Final = 1 << 23
@@ -41,7 +41,7 @@ class Backlog(NamedTuple):
     may_skip: bool
 
 
-class Store(Protocol):
+class RecordStore(Protocol):
     """Disk storage for the older records. Several logs can share one store.
 
     Its methods raise OSError, and key ranges include both ends.
@@ -52,16 +52,16 @@ class Store(Protocol):
 
     end: bytes
 
-    def append(self, records: Sequence[Record]) -> None:
+    def append(self, records: Sequence[LogRecord]) -> None:
         """Add the records that follow `end`, either all or none."""
 
-    def records(self, first: bytes, last: bytes) -> Iterator[Record]: ...
+    def records(self, first: bytes, last: bytes) -> Iterator[LogRecord]: ...
 
     def timings(self, first: bytes, last: bytes) -> Iterator[tuple[float, float]]:
         """Yield `seconds` and `gap` of each record."""
 
 
-class Log:
+class ReplicatedLog:
     """Maps positions to entries. The newest entries are in memory, and the others in a store.
 
     If the store fails or there is none, memory use grows to `max_bytes`. The log then drops the large values of its oldest entries, and
@@ -72,13 +72,15 @@ class Log:
         num_bytes: The memory in use.
     """
 
-    def __init__(self, store: Store | None = None, *, tail_bytes: int = TAIL_BYTES, max_bytes: int = MAX_BYTES) -> None:
+    def __init__(
+        self, store: RecordStore | None = None, *, tail_bytes: int = TAIL_BYTES, max_bytes: int = MAX_BYTES
+    ) -> None:
         self.forgotten: Position = ()
         self.num_bytes = 0
         self._store = store
         self._max_bytes = max_bytes
         self._tail_bytes = min(tail_bytes, max_bytes // 8)
-        self._records: dict[bytes, Record] = {}
+        self._records: dict[bytes, LogRecord] = {}
         self._keys: list[bytes] = []
         self._evicted = b""  # the memory has only the records after this key
         self._added_bytes = 0  # since the last trim
@@ -86,32 +88,32 @@ class Log:
     def __contains__(self, position: Position) -> bool:
         return self._find(position) is not None
 
-    def get(self, position: Position) -> Entry | None:
+    def get(self, position: Position) -> LogEntry | None:
         if (record := self._find(position)) is None:
             return None
         entry = decode(record.encoded)
-        assert isinstance(entry, Entry)
+        assert isinstance(entry, LogEntry)
         return entry
 
-    def _find(self, position: Position) -> Record | None:
+    def _find(self, position: Position) -> LogRecord | None:
         key = key_of(position)
         if key > self._evicted:
             return self._records.get(key)
         return next(self._stored(key, key), None)
 
-    def after(self, position: Position, *, inclusive: bool = False) -> Iterator[Record]:
+    def after(self, position: Position, *, inclusive: bool = False) -> Iterator[LogRecord]:
         """Yield the records after a position, in their order. Check `forgotten` afterwards, because the store can fail."""
         first = key_of(position) + (b"" if inclusive else b"\0")
         yield from self._stored(first, self._evicted)
         yield from self._in_memory(first)
 
-    def batch(self, after: Position, last: Position) -> tuple[list[Record], Position]:
+    def batch(self, after: Position, last: Position) -> tuple[list[LogRecord], Position]:
         """Return the next batch of the records up to `last`, and the position up to which it is complete."""
         end = key_of(last)
         records, is_full = take_batch(takewhile(lambda each: each.key <= end, self.after(after)))
         return records, position_of(records[-1].key) if is_full else last
 
-    def _stored(self, first: bytes, last: bytes) -> Iterator[Record]:
+    def _stored(self, first: bytes, last: bytes) -> Iterator[LogRecord]:
         """Yield a range of records from the store. If the store fails, all its records count as lost."""
         if self._store is not None and last and first <= last:
             try:
@@ -120,7 +122,7 @@ class Log:
                 self.forgotten = position_of(self._evicted)
                 self._store = None
 
-    def _in_memory(self, first: bytes) -> Iterator[Record]:
+    def _in_memory(self, first: bytes) -> Iterator[LogRecord]:
         return (self._records[self._keys[index]] for index in range(bisect_left(self._keys, first), len(self._keys)))
 
     def backlog(self, position: Position) -> Backlog:
@@ -141,14 +143,14 @@ class Log:
 
     # changes
 
-    def add(self, entry: Entry, encoded: bytes = b"") -> None:
+    def add(self, entry: LogEntry, encoded: bytes = b"") -> None:
         """Add an entry, unless its position is taken. Call `trim` afterwards.
 
         Pass `encoded` if the encoded entry is at hand, to avoid encoding it again.
         """
         self.put(record_of(entry, encoded))
 
-    def put(self, record: Record) -> None:
+    def put(self, record: LogRecord) -> None:
         """Like `add`, for a record."""
         key = record.key
         if key > self._evicted and key not in self._records:
@@ -186,7 +188,7 @@ class Log:
         if self.num_bytes > self._max_bytes:
             self._shrink(self._max_bytes * 7 // 8)
 
-    def _oldest(self, num_bytes: int) -> Iterator[Record]:
+    def _oldest(self, num_bytes: int) -> Iterator[LogRecord]:
         """Yield the oldest records in memory until they total `num_bytes`."""
         for index in range(len(self._keys) - NUM_NEWEST):
             if num_bytes <= 0:

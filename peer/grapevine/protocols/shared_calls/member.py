@@ -10,47 +10,47 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls import routes
-from grapevine.protocols.shared_calls.copying import Copying
 from grapevine.protocols.shared_calls.exchange import is_valid
-from grapevine.protocols.shared_calls.facts import Facts
-from grapevine.protocols.shared_calls.leader import Leader, Options
+from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
 from grapevine.protocols.shared_calls.messages import (
     START,
-    Ask,
-    Compute,
-    Cost,
-    Entries,
-    Entry,
-    Fact,
-    Fetch,
-    Heal,
-    Mark,
-    Measure,
+    BroadcastWeights,
+    CallCost,
+    ComputeShards,
+    DaemonReply,
+    FetchedEntries,
+    FetchEntries,
+    FingerprintReport,
+    LogEntry,
     Message,
-    NeedState,
+    NewEntry,
     Notice,
-    Offer,
-    Plan,
+    PeerStatus,
     Position,
     Probe,
-    Result,
+    ProbeRequest,
+    Replicate,
     Route,
-    Shards,
-    Status,
-    View,
-    Whole,
+    ScriptRequest,
+    ShardingPlan,
+    ShardReport,
+    SharedValue,
+    StateOffer,
+    StateRequest,
     decode,
     encode,
     join,
     split,
 )
-from grapevine.protocols.shared_calls.peers import Peers
+from grapevine.protocols.shared_calls.peers import PeerTable
 from grapevine.protocols.shared_calls.probing import NUM_PARTS, PROBE_BYTES
-from grapevine.protocols.shared_calls.replica import Replica, before
-from grapevine.protocols.shared_calls.request import Request, Wait
-from grapevine.protocols.shared_calls.statuses import Publisher
+from grapevine.protocols.shared_calls.replica import LogReplica, before
+from grapevine.protocols.shared_calls.request import OpenRequest, WaitReason
+from grapevine.protocols.shared_calls.shared_values import SharedValues
+from grapevine.protocols.shared_calls.state_transfer import StateTransfer
+from grapevine.protocols.shared_calls.statuses import StatusPublisher
 
 #: How long a script with stale weights waits for a donor, and how long a finished script waits for the peers that need it.
 DONOR_SECONDS: Final = 60.0
@@ -63,7 +63,7 @@ DIVERGENCE_NOTICE: Final = (
 )
 
 
-class Reduce(NamedTuple):
+class StartAllReduce(NamedTuple):
     """Action: the driver must all-reduce a large vector, and then call `Member.reduced`.
 
     Attributes:
@@ -74,19 +74,19 @@ class Reduce(NamedTuple):
     """
 
     position: Position
-    close: Close
+    close: AllReducePlan
     route: Route
     can_take_part: bool
 
 
-class Download(NamedTuple):
+class DownloadState(NamedTuple):
     """Action: the driver must download a donor's training state, and then call `Member.downloaded`."""
 
     donor: int
     num_bytes: int
 
 
-class Reply(NamedTuple):
+class ReplyToScript(NamedTuple):
     """Action: the driver must reply to the script.
 
     Attributes:
@@ -94,11 +94,11 @@ class Reply(NamedTuple):
         sum_at: If the driver has the all-reduce result for this position, it first writes it to the script's vector.
     """
 
-    view: View
+    view: DaemonReply
     sum_at: Position | None
 
 
-class Saved(NamedTuple):
+class StateSaved(NamedTuple):
     """Action: the driver can write a checkpoint, because the script saved its state after `Member.request_state`.
 
     Attributes:
@@ -107,12 +107,12 @@ class Saved(NamedTuple):
         facts: The values that the peers agreed on.
     """
 
-    offer: Offer
+    offer: StateOffer
     frontier: Position
-    facts: list[Fact]
+    facts: list[SharedValue]
 
 
-Action: TypeAlias = Reduce | Download | Reply | Saved
+Action: TypeAlias = StartAllReduce | DownloadState | ReplyToScript | StateSaved
 
 
 class Member:
@@ -133,34 +133,40 @@ class Member:
     """
 
     def __init__(
-        self, slot: int, options: Options, *, host: int, is_secondary: bool = False, replica: Replica | None = None
+        self,
+        slot: int,
+        options: LeaderOptions,
+        *,
+        host: int,
+        is_secondary: bool = False,
+        replica: LogReplica | None = None,
     ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
         self.actions: list[Action] = []
-        self.status = Status(is_secondary=is_secondary, host=host)
-        self.plan = Plan()
-        self.peers = Peers(slot)
+        self.status = PeerStatus(is_secondary=is_secondary, host=host)
+        self.plan = ShardingPlan()
+        self.peers = PeerTable(slot)
         self.leader = Leader(slot, options, self._send)
         self.next_at = 0.0
-        self._replica = replica or Replica()
+        self._replica = replica or LogReplica()
         self.log = self._replica.log
-        self._transfer = Copying()
-        self._publisher = Publisher(slot)
-        self._request = Request(Ask(()), 0.0, is_open=False)
+        self._transfer = StateTransfer()
+        self._publisher = StatusPublisher(slot)
+        self._request = OpenRequest(ScriptRequest(()), 0.0, is_open=False)
         self._loopback: deque[Message] = deque()  # from this peer to itself
         self._reducing: set[Position] = set()
-        self._busy: float | None = None  # the slowest peer's busy seconds, from the last `Result`
+        self._busy: float | None = None  # the slowest peer's busy seconds, from the last `NewEntry`
         self._state_requests: dict[int, Position] = {}  # the earliest acceptable position, by requesting peer
-        self._facts = Facts()
+        self._facts = SharedValues()
         self._notices: deque[Notice] = deque(maxlen=32)
         self._diverged: set[int] = set()  # the peers for which a divergence warning was printed
 
     # events
 
-    def ask(self, ask: Ask, now: float) -> None:
+    def ask(self, ask: ScriptRequest, now: float) -> None:
         """Handle a request of the script."""
-        request = self._request = Request(ask, now)
+        request = self._request = OpenRequest(ask, now)
         if ask.costs is not None and (self._may_change_plan(ask.costs) or self._may_change_plan(self.status.costs)):
             self._publisher.publish_soon()
         self.status = self.status._replace(
@@ -176,25 +182,25 @@ class Member:
         self._transfer.on_request(ask)
         for encoded in split(ask.data):
             match message := decode(encoded):
-                case Entry():
+                case LogEntry():
                     self.log.add(message, encoded)
-                case Shards():
+                case ShardReport():
                     request.shards = message
                     if message.shards:
                         self._transfer.on_caught_up()
-                case Fact():
+                case SharedValue():
                     request.fact = message
-                case Offer():
+                case StateOffer():
                     self._offer_state(message)
-                case Notice() | Mark() if not (isinstance(message, Mark) and self.plan.teams):
+                case Notice() | FingerprintReport() if not (isinstance(message, FingerprintReport) and self.plan.teams):
                     self.outbox += [(peer, message) for peer in self.peers.links]
         if ask.is_exact:
-            self._replica.pass_by(ask.position)
+            self._replica.advance_to(ask.position)
         if self.status.has_ended:
             self._publish_status(now)
         self._proceed(now)
 
-    def _may_change_plan(self, costs: dict[int, Cost]) -> bool:
+    def _may_change_plan(self, costs: dict[int, CallCost]) -> bool:
         """Return whether a call signature is missing from the plan, or is sharded although that is slower."""
         return any(
             cost.shared_seconds > cost.whole_seconds if kind in self.plan.teams else kind not in self.plan.obstacles
@@ -202,7 +208,7 @@ class Member:
             if cost.rate
         )
 
-    def resume(self, facts: Iterable[Fact], frontier: Position, position: Position, file: str) -> None:
+    def resume(self, facts: Iterable[SharedValue], frontier: Position, position: Position, file: str) -> None:
         """Resume from a checkpoint. Call this before the script's first request, after loading the entries into `log`.
 
         Args:
@@ -218,7 +224,7 @@ class Member:
         self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
 
     def request_state(self) -> None:
-        """Make the script save its state after its next step with current weights, or at its end. A `Saved` action follows."""
+        """Make the script save its state after its next step with current weights, or at its end. A `StateSaved` action follows."""
         self._state_requests[self.slot] = ()
 
     def link_up(self, peer: int, now: float) -> None:
@@ -247,12 +253,12 @@ class Member:
         self._proceed(now)
 
     def reduced(self, position: Position, now: float) -> None:
-        """Handle the end of a `Reduce` action, whether or not it succeeded."""
+        """Handle the end of a `StartAllReduce` action, whether or not it succeeded."""
         self._reducing.discard(position)
         self._proceed(now)
 
     def downloaded(self, file: str, now: float) -> None:
-        """Handle the end of a `Download` action. `file` is the path of the state, or empty if the download failed."""
+        """Handle the end of a `DownloadState` action. `file` is the path of the state, or empty if the download failed."""
         self._transfer.end(file, now)
         self._proceed(now)
 
@@ -275,51 +281,53 @@ class Member:
             self._loopback.append(message)
         else:
             self.outbox.append((peer, message))
-            if isinstance(message, Shards | Result):
+            if isinstance(message, ShardReport | NewEntry):
                 self._publisher.reached.add(peer)
 
     def _receive(self, peer: int, message: Message, now: float) -> None:
         """Validate and dispatch a message from any peer, including this one."""
         request = self._request
         match message:
-            case Status():
+            case PeerStatus():
                 self.peers.record_status(peer, message, now)
-            case Shards() if is_valid(message):
+            case ShardReport() if is_valid(message):
                 self.peers.record_position(peer, message.position)
                 self.leader.add(peer, message, now)
-            case Compute(position, division, shards) if set(shards) <= division.keys() and min(division.values()) > 0:
+            case ComputeShards(position, division, shards) if (
+                set(shards) <= division.keys() and min(division.values()) > 0
+            ):
                 if request.waits_for(position):
                     request.compute = message
-            case Whole(position):
+            case Replicate(position):
                 if request.waits_for(position):
                     request.compute = message
-            case Heal(position):
+            case BroadcastWeights(position):
                 if request.waits_for(position):
                     request.heal = message
-            case Mark():
+            case FingerprintReport():
                 self._warn_if_diverged(peer, message)
-            case Result(None, None, data) if isinstance(entry := decode(data), Entry):
+            case NewEntry(None, None, data) if isinstance(entry := decode(data), LogEntry):
                 self.log.add(entry, data)
                 self._busy = message.busy
-            case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
+            case NewEntry(AllReducePlan() as close, Route() as route, data) if routes.is_valid(route, close):
                 self._busy = message.busy
                 self._receive_all_reduce(data, close, route)
-            case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
+            case ShardingPlan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
                 if peer == self.peers.leader(now):
                     self.plan = message
-            case Fetch(after):
+            case FetchEntries(after):
                 self._send(peer, self._replica.serve(after))
-            case Entries():
+            case FetchedEntries():
                 self._replica.extend(peer, message)
-            case NeedState(after):
+            case StateRequest(after):
                 self._state_requests[peer] = after
-            case Offer():
+            case StateOffer():
                 if self._transfer.accept(peer, message, now, is_low_on_memory=_is_low_on_memory(self.status)):
-                    self.actions.append(Download(peer, message.num_bytes))
+                    self.actions.append(DownloadState(peer, message.num_bytes))
                     self._publish_status(now)
-            case Fact():
+            case SharedValue():
                 self._record_shared_value(message)
-            case Measure(is_large):
+            case ProbeRequest(is_large):
                 num_messages = NUM_PARTS if is_large else 1
                 num_bytes = PROBE_BYTES // NUM_PARTS if is_large else 0
                 for num_left in reversed(range(num_messages)):
@@ -332,10 +340,10 @@ class Member:
             case _:
                 raise ValueError("invalid message")
 
-    def _receive_all_reduce(self, encoded: bytes, close: Close, route: Route) -> None:
+    def _receive_all_reduce(self, encoded: bytes, close: AllReducePlan, route: Route) -> None:
         """Log the entry of a large all-reduce. If this peer is a participant, make the driver start or refuse it."""
         entry = decode(encoded)
-        if not isinstance(entry, Entry):
+        if not isinstance(entry, LogEntry):
             raise ValueError("invalid message")
         is_new = entry.position not in self.log
         self.log.add(entry, encoded)
@@ -354,9 +362,9 @@ class Member:
             request.group = route.group
         elif can_take_part:
             self._reducing.add(entry.position)
-        self.actions.append(Reduce(entry.position, close, route, can_take_part))
+        self.actions.append(StartAllReduce(entry.position, close, route, can_take_part))
 
-    def _warn_if_diverged(self, peer: int, mark: Mark) -> None:
+    def _warn_if_diverged(self, peer: int, mark: FingerprintReport) -> None:
         """Warn if another peer ran a replicated pass with different inputs or optimizer settings.
 
         Only the first input is compared, because the others can be model outputs that drifted.
@@ -373,7 +381,7 @@ class Member:
             for receiver in (self.slot, *self.peers.links):
                 self._send(receiver, Notice(DIVERGENCE_NOTICE.format(*sorted((self.slot, peer)), what)))
 
-    def _record_shared_value(self, fact: Fact) -> None:
+    def _record_shared_value(self, fact: SharedValue) -> None:
         """Record a shared value. If it is only a proposal, broadcast the value that wins."""
         decided = self._facts.decide(fact)
         if not fact.is_decided:
@@ -381,16 +389,16 @@ class Member:
         if self._request.fact is not None and self._request.fact.key == fact.key:
             self._request.fact = decided
 
-    def _offer_state(self, offer: Offer) -> None:
+    def _offer_state(self, offer: StateOffer) -> None:
         """Offer the state that the script just saved to the peers that requested it, and to a pending checkpoint."""
         for peer, after in list(self._state_requests.items()):
             if peer == self.slot:
-                self.actions.append(Saved(offer, before(offer.position), [*self._facts]))
+                self.actions.append(StateSaved(offer, before(offer.position), [*self._facts]))
                 del self._state_requests[peer]
             elif after <= offer.position or offer.is_final:
                 self._send(peer, offer._replace(sources="{}"))
                 del self._state_requests[peer]
-                if not offer.is_final and _is_low_on_memory(self.peers.statuses.get(peer, Status())):
+                if not offer.is_final and _is_low_on_memory(self.peers.statuses.get(peer, PeerStatus())):
                     self._request.low_memory_receiver = peer
 
     def _publish_status(self, now: float) -> None:
@@ -424,7 +432,7 @@ class Member:
         self.peers.discount_pause(now)
         is_resting = self.is_resting
         if is_resting:
-            self._request.has_rested = True
+            self._request.was_idle = True
         is_due = now >= self._publisher.due_at or is_resting != self.status.is_resting
         if is_due:
             self._publish_status(now)
@@ -452,7 +460,7 @@ class Member:
             self._reply(others)
         self.next_at = min(deadline, self._publisher.due_at)
 
-    def _request_transfer(self, others: dict[int, Status], now: float) -> None:
+    def _request_transfer(self, others: dict[int, PeerStatus], now: float) -> None:
         """Request the training state from a donor if this peer's weights are stale and a transfer is due."""
         transfer = self._transfer
         ask = self._request.ask
@@ -463,9 +471,9 @@ class Member:
         if (donor := transfer.begin(others, is_at_head, now)) is not None:
             self._publish_status(now)
             earliest = (ask.position[0] + ask.lead, 0) if ask.lead and ask.position else ask.position
-            self._send(donor, NeedState(earliest))
+            self._send(donor, StateRequest(earliest))
 
-    def _forward_to_leader(self, others: dict[int, Status], leader: int) -> None:
+    def _forward_to_leader(self, others: dict[int, PeerStatus], leader: int) -> None:
         """Send the script's pending shards or proposed value to the leader, and again after a change of leader."""
         request = self._request
         if request.sent_to == leader:
@@ -480,11 +488,11 @@ class Member:
             request.sent_to = leader
             self._send(leader, shards._replace(serial=self._replica.serial))
 
-    def _is_decided(self, position: Position, others: dict[int, Status]) -> bool:
+    def _is_decided(self, position: Position, others: dict[int, PeerStatus]) -> bool:
         """Return whether any peer's log has reached this position."""
         return self._replica.has(position) or self._replica.head(others) >= position
 
-    def _has_reached(self, ask: Ask, others: dict[int, Status]) -> bool:
+    def _has_reached(self, ask: ScriptRequest, others: dict[int, PeerStatus]) -> bool:
         """Return whether the cluster has reached the step or entry that a fast-forwarding script waits for."""
         if ask.until == "step":
             return self.peers.stepped > ask.position
@@ -492,37 +500,37 @@ class Member:
 
     # the reply
 
-    def _wait_reason(self, others: dict[int, Status]) -> Wait:
+    def _wait_reason(self, others: dict[int, PeerStatus]) -> WaitReason:
         """Return what the pending request is waiting for."""
         request = self._request
         goal = self._request.goal
         if not request.role and request.shards is not None and request.ask.position in self._reducing:
-            return Wait.SUM
+            return WaitReason.SUM
         if request.role or self._stop_reason(others):
-            return Wait.NOTHING
+            return WaitReason.NOTHING
         is_held = self._transfer.donor is not None or self.is_resting
-        return Wait.HOLD if is_held and goal not in (Wait.FACT, Wait.RELEASE) else goal
+        return WaitReason.HOLD if is_held and goal not in (WaitReason.FACT, WaitReason.RELEASE) else goal
 
-    def _can_reply(self, others: dict[int, Status], now: float) -> bool:
+    def _can_reply(self, others: dict[int, PeerStatus], now: float) -> bool:
         """Return whether the pending request can be answered now."""
         match wait := self._wait_reason(others):
-            case Wait.FACT:
+            case WaitReason.FACT:
                 return self._has_shared_value()
-            case Wait.RELEASE:
+            case WaitReason.RELEASE:
                 return self._is_released(others, now)
-            case Wait.TEAM:
+            case WaitReason.TEAM:
                 return self._has_team(now)
-            case Wait.RESULT:
+            case WaitReason.RESULT:
                 return self._has_result()
-            case Wait.PROGRESS:
+            case WaitReason.PROGRESS:
                 return self._has_progress(others, now)
-            case Wait.NOTHING | Wait.SUM | Wait.HOLD:
-                return wait is Wait.NOTHING
+            case WaitReason.NOTHING | WaitReason.SUM | WaitReason.HOLD:
+                return wait is WaitReason.NOTHING
 
     def _has_shared_value(self) -> bool:
         return self._request.fact is not None and self._request.fact.is_decided
 
-    def _is_released(self, others: dict[int, Status], now: float) -> bool:
+    def _is_released(self, others: dict[int, PeerStatus], now: float) -> bool:
         """Return whether to wake a finished script, either to save its state or because no peer needs it any more."""
         waiting = [each for each in others.values() if not each.is_secondary and self.slot not in each.released]
         is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
@@ -537,7 +545,7 @@ class Member:
     def _has_result(self) -> bool:
         return self._request.compute is not None or self._replica.has(self._request.ask.position)
 
-    def _has_progress(self, others: dict[int, Status], now: float) -> bool:
+    def _has_progress(self, others: dict[int, PeerStatus], now: float) -> bool:
         """Return whether a script that waits for an entry or a step can continue."""
         replica = self._replica
         ask = self._request.ask
@@ -547,7 +555,7 @@ class Member:
             return True
         return self._has_no_donor(others, now)
 
-    def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
+    def _has_no_donor(self, others: dict[int, PeerStatus], now: float) -> bool:
         """Return whether a fast-forward must give up, because no peer has current weights. A potential donor restarts the timeout."""
         if self._transfer.potential_donors(others):
             self._request.at = now
@@ -575,7 +583,7 @@ class Member:
             not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in primaries
         )
 
-    def _stop_reason(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
+    def _stop_reason(self, others: dict[int, PeerStatus]) -> Literal["", "forgotten", "needless"]:
         """Return why the script must leave the cluster, or "" if it can stay."""
         status = self.status
         if self._replica.is_lost:
@@ -588,7 +596,7 @@ class Member:
         have_ended = self.peers.has_met_primary and all(each.has_ended or each.is_secondary for each in others.values())
         return "needless" if is_idle and have_ended else ""
 
-    def _reply(self, others: dict[int, Status]) -> None:
+    def _reply(self, others: dict[int, PeerStatus]) -> None:
         """Answer the pending request with the next log entries, the plan and the state of the cluster."""
         request = self._request
         replica = self._replica
@@ -602,7 +610,7 @@ class Member:
         compute = None if replica.has(request.ask.position) else request.compute
         messages: list[Message | None] = [compute, request.heal, request.fact, *self._notices]
         self._notices.clear()
-        view = View(
+        view = DaemonReply(
             self.plan,
             frontier,
             replica.head(others),
@@ -623,7 +631,7 @@ class Member:
             state=file,
             number=request.ask.number,
             stop=stop,
-            has_rested=request.has_rested,
+            was_idle=request.was_idle,
             is_alone=all(each.is_resting and each.position[:1] < request.ask.position[:1] for each in others.values()),
             round_trip=self.peers.round_trip,
             data=join([*entries, *(encode(each) for each in messages if each is not None)]),
@@ -632,9 +640,9 @@ class Member:
             # The script will replicate this pass. Report it as passed, so that a peer with a slightly newer plan does not wait.
             self.status = self.status._replace(position=(*request.ask.position, 0))
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
-        self.actions.append(Reply(view, request.ask.position if is_sum else None))
+        self.actions.append(ReplyToScript(view, request.ask.position if is_sum else None))
 
 
-def _is_low_on_memory(status: Status) -> bool:
+def _is_low_on_memory(status: PeerStatus) -> bool:
     """Return whether a peer ever ran out of memory. The next replicated pass would then force it to fast-forward again."""
     return any(each.max_rows for each in status.costs.values())

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
-from grapevine.allreduce.decision import Close
+from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.wire.encoding import Amount, Encoding, Number
 from grapevine.wire.protobuf import ProtobufEncoding
@@ -20,7 +20,7 @@ Position: TypeAlias = tuple[Number, ...]
 #: The barrier before the first training pass, where the peers wait for each other and compare fingerprints.
 START: Final[Position] = (1,)
 #: The number of samples in each shard, in batch order. A shard's id is that of the peer that owns it.
-Division: TypeAlias = dict[Number, Number]
+ShardSizes: TypeAlias = dict[Number, Number]
 Data: TypeAlias = Annotated[bytes, lambda _: b""]
 
 #: Vectors up to this size are reduced by the leader and logged. Larger ones are all-reduced directly between the peers.
@@ -33,7 +33,7 @@ GRADIENTS: Final = "gradients"
 PREFIX: Final = b"\xff\xff\xff\xff"
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """An entry of the log: the outputs of a forward pass, or the result of an all-reduce.
 
     Attributes:
@@ -51,7 +51,7 @@ class Entry(NamedTuple):
     position: Position
     name: str
     fingerprint: Fingerprint | None = None
-    division: Division = {}  # noqa: RUF012
+    division: ShardSizes = {}  # noqa: RUF012
     sources: dict[Number, Number] = {}  # noqa: RUF012
     is_sum: bool = False
     seconds: Amount = 0.0
@@ -59,7 +59,7 @@ class Entry(NamedTuple):
     data: Data = b""
 
 
-#: The keys and hexadecimal values of a `torch.distributed.Store`.
+#: The keys and hexadecimal values of a `torch.distributed.RecordStore`.
 StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, lambda text: bytes.fromhex(text).hex()]], ...]
 
 
@@ -99,7 +99,7 @@ class GroupPlan(NamedTuple):
     is_ready: bool = False
 
 
-class Shards(NamedTuple):
+class ShardReport(NamedTuple):
     """To the leader: one peer's contribution to a forward pass or an all-reduce.
 
     Attributes:
@@ -130,7 +130,7 @@ class Shards(NamedTuple):
     name: str
     fingerprint: Fingerprint
     kind: Number = 0
-    division: Division = {}  # noqa: RUF012
+    division: ShardSizes = {}  # noqa: RUF012
     shards: tuple[Number, ...] = ()
     size: Number = 0
     may_round: bool = False
@@ -148,16 +148,16 @@ class Shards(NamedTuple):
     data: Data = b""
 
 
-class Compute(NamedTuple):
-    """From the leader: compute these shards, and reply with a new `Shards` message."""
+class ComputeShards(NamedTuple):
+    """From the leader: compute these shards, and reply with a new `ShardReport` message."""
 
     position: Position
-    division: Division
+    division: ShardSizes
     shards: tuple[Number, ...]
 
 
-class Whole(NamedTuple):
-    """The leader's reply to `Shards` if every peer must compute the full batch.
+class Replicate(NamedTuple):
+    """The leader's reply to `ShardReport` if every peer must compute the full batch.
 
     Attributes:
         position: The position of the forward pass.
@@ -168,13 +168,13 @@ class Whole(NamedTuple):
     obstacle: str = ""
 
 
-class Heal(NamedTuple):
+class BroadcastWeights(NamedTuple):
     """From the leader: broadcast the weights after this step, because a peer diverged at this position."""
 
     position: Position
 
 
-class Mark(NamedTuple):
+class FingerprintReport(NamedTuple):
     """To all peers: the fingerprint of a step's first forward pass, which the sender replicated."""
 
     position: Position
@@ -197,17 +197,17 @@ class Route(NamedTuple):
     group: GroupPlan | None = None
 
 
-class Result(NamedTuple):
+class NewEntry(NamedTuple):
     """From the leader: a newly committed log entry.
 
     Attributes:
         close: The participants and the wire format, if the entry needs a large all-reduce.
         route: The route of that all-reduce.
-        data: The encoded `Entry`.
-        busy: The maximum of `Shards.busy`; None if a peer was late or missed the previous entry.
+        data: The encoded `LogEntry`.
+        busy: The maximum of `ShardReport.busy`; None if a peer was late or missed the previous entry.
     """
 
-    close: Close | None
+    close: AllReducePlan | None
     route: Route | None
     data: Data
     busy: Amount | None = None
@@ -217,7 +217,7 @@ class Result(NamedTuple):
 Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again", "late"]
 
 
-class Cost(NamedTuple):
+class CallCost(NamedTuple):
     """A peer's measurements for one call signature, which is a module with similar inputs. 0 means unknown.
 
     Attributes:
@@ -273,7 +273,7 @@ class StepCost(NamedTuple):
     evaluation: Amount = 0.0
 
 
-class Plan(NamedTuple):
+class ShardingPlan(NamedTuple):
     """From the leader: which forward passes are sharded, and across which peers.
 
     Attributes:
@@ -287,7 +287,7 @@ class Plan(NamedTuple):
     is_worth: bool = True
 
 
-class Status(NamedTuple):
+class PeerStatus(NamedTuple):
     """A peer's state, which also serves as its heartbeat. statuses.py decides who receives it.
 
     Attributes:
@@ -335,7 +335,7 @@ class Status(NamedTuple):
     is_resting: bool = False
     leader: Number = -1
     steady: tuple[Number, ...] = ()
-    costs: dict[Number, Cost] = {}  # noqa: RUF012
+    costs: dict[Number, CallCost] = {}  # noqa: RUF012
     step: StepCost = StepCost()
 
     @property
@@ -350,14 +350,14 @@ class Status(NamedTuple):
         )
 
 
-class Fetch(NamedTuple):
+class FetchEntries(NamedTuple):
     """The request for the entries after this position."""
 
     after: Position
 
 
-class Entries(NamedTuple):
-    """The reply to `Fetch`.
+class FetchedEntries(NamedTuple):
+    """The reply to `FetchEntries`.
 
     Attributes:
         frontier: The reply has all requested entries up to this position.
@@ -370,14 +370,14 @@ class Entries(NamedTuple):
     data: Data
 
 
-class NeedState(NamedTuple):
+class StateRequest(NamedTuple):
     """The request for the state of the training at this position or later."""
 
     after: Position
 
 
-class Offer(NamedTuple):
-    """The reply to `NeedState`: a training state is ready for download.
+class StateOffer(NamedTuple):
+    """The reply to `StateRequest`: a training state is ready for download.
 
     Attributes:
         position: Where the state was saved.
@@ -396,7 +396,7 @@ class Offer(NamedTuple):
     sources: str = "{}"
 
 
-class Fact(NamedTuple):
+class SharedValue(NamedTuple):
     """A value that all peers must agree on, such as the order of a directory listing. The first one to reach the leader wins.
 
     Attributes:
@@ -410,7 +410,7 @@ class Fact(NamedTuple):
     data: Data
 
 
-class Measure(NamedTuple):
+class ProbeRequest(NamedTuple):
     """From the leader: reply with a `Probe`. A large one measures bandwidth, and an empty one latency."""
 
     is_large: bool
@@ -439,7 +439,7 @@ class Notice(NamedTuple):
 # between a script and its daemon
 
 
-class Totals(NamedTuple):
+class ScriptTotals(NamedTuple):
     """A script's running totals, for the metrics and the web page.
 
     Attributes:
@@ -448,7 +448,7 @@ class Totals(NamedTuple):
         seconds: Its compute time. Never decreases.
         loss: The loss of its last step, or NaN.
         gain: The speedup over a single machine.
-        limit: The main bottleneck, as a key of `LIMITS`.
+        limit: The main bottleneck, as a key of `BOTTLENECKS`.
         reason: The explanation of that bottleneck for the user.
         recomputed: The number of samples that it recomputed for each other peer. Never decreases.
         problem: The problem to show to the user, or "".
@@ -469,12 +469,13 @@ class Totals(NamedTuple):
     milliseconds: tuple[Number, ...] = ()
 
 
-class Ask(NamedTuple):
-    """A script's request to its daemon. The daemon replies with a `View`, unless the next request arrives first.
+class ScriptRequest(NamedTuple):
+    """A script's request to its daemon. The daemon replies with a `DaemonReply`, unless the next request arrives first.
 
     Attributes:
         position: The script's position.
-        until: What the reply waits for, besides the answers to any `Shards` or `Fact` in `data`. With "entry", the log must reach
+        until: What the reply waits for, besides the answers to any `ShardReport` or `SharedValue` in `data`.
+            With "entry", the log must reach
             `position`, unless no peer got that far. With "step", another peer must take a later optimizer step. With "end", no peer may
             need this script any more.
         cached: The position of the last entry that the script already has.
@@ -487,11 +488,12 @@ class Ask(NamedTuple):
         lacks_memory: Whether it ran out of memory in the current pass.
         vector: The path of a new shared buffer for large all-reduces, or "".
         is_half: Whether that buffer holds bfloat16.
-        saved: The path of the state that the `Offer` in `data` describes.
+        saved: The path of the state that the `StateOffer` in `data` describes.
         kind: The call signature of the pass at `position`, if the script is about to compute it.
         lead: The state that ends a fast-forward must be this many training passes ahead.
         number: The sequence number, which the reply repeats.
-        data: Encoded messages, packed by `join`: the `Entry` of each replicated pass, and any `Shards`, `Offer`, `Fact`, `Mark` or
+        data: Encoded messages, packed by `join`: the `LogEntry` of each replicated pass, and any `ShardReport`,
+            `StateOffer`, `SharedValue`, `FingerprintReport` or
             `Notice`.
     """
 
@@ -501,9 +503,9 @@ class Ask(NamedTuple):
     stepped: Position = ()
     is_exact: bool = True
     loaded: Position = ()
-    costs: dict[Number, Cost] | None = None
+    costs: dict[Number, CallCost] | None = None
     step: StepCost | None = None
-    totals: Totals | None = None
+    totals: ScriptTotals | None = None
     lacks_memory: bool = False
     vector: str = ""
     is_half: bool = False
@@ -524,7 +526,7 @@ Role: TypeAlias = Literal["", "vector", "group", "gate", "member"]
 FAILED: Final = -1
 
 
-class Progress(NamedTuple):
+class StreamProgress(NamedTuple):
     """Reports how much of a streamed vector is ready: gradients if the script sends it, reduced values if the daemon does.
 
     Attributes:
@@ -535,7 +537,7 @@ class Progress(NamedTuple):
     stop: Number
 
 
-class View(NamedTuple):
+class DaemonReply(NamedTuple):
     """The daemon's reply to its script. A donor is a running peer that can send its training state, now or later.
 
     Attributes:
@@ -558,16 +560,17 @@ class View(NamedTuple):
         stop: Why the script must leave the cluster: the entries that it needs were lost ("forgotten"), or it is a secondary peer and all
             primaries finished ("needless").
         busy: The longest time that a peer worked between the last two collective operations; None if unknown.
-        has_rested: Whether the peer was kept idle during this request.
+        was_idle: Whether the peer was kept idle during this request.
         is_alone: Whether all other peers, if any, are idle and behind this one.
         round_trip: The round-trip time to the farthest host, in seconds.
         has_original_donor: Whether there is a donor that never loaded a state itself.
         group: The process group between hosts for the all-reduce that starts now.
         number: The sequence number of the request.
-        data: Encoded messages, packed by `join`: the next entries, and any `Compute`, `Whole`, `Heal`, `Fact` or `Notice`.
+        data: Encoded messages, packed by `join`: the next entries, and any `ComputeShards`, `Replicate`,
+            `BroadcastWeights`, `SharedValue` or `Notice`.
     """
 
-    plan: Plan = Plan()
+    plan: ShardingPlan = ShardingPlan()
     frontier: Position = ()
     head: Position = ()
     stepped: Position = ()
@@ -581,11 +584,11 @@ class View(NamedTuple):
     save_after: Position | None = None
     has_vector: bool = False
     role: Role = ""
-    offer: Offer | None = None
+    offer: StateOffer | None = None
     state: str = ""
     stop: Literal["", "forgotten", "needless"] = ""
     busy: Amount | None = None
-    has_rested: bool = False
+    was_idle: bool = False
     is_alone: bool = False
     round_trip: Amount = 0.0
     has_original_donor: bool = False
@@ -594,10 +597,20 @@ class View(NamedTuple):
     data: Data = b""
 
 
-_Exchanging: TypeAlias = Entry | Shards | Compute | Result | Plan | Status
-_Copying: TypeAlias = Fetch | Entries | NeedState | Offer
-PeerMessage: TypeAlias = _Exchanging | _Copying | Fact | Measure | Probe | Notice | Whole | Heal | Mark
-LocalMessage: TypeAlias = Ask | View | Progress
+_Exchanging: TypeAlias = LogEntry | ShardReport | ComputeShards | NewEntry | ShardingPlan | PeerStatus
+_Copying: TypeAlias = FetchEntries | FetchedEntries | StateRequest | StateOffer
+PeerMessage: TypeAlias = (
+    _Exchanging
+    | _Copying
+    | SharedValue
+    | ProbeRequest
+    | Probe
+    | Notice
+    | Replicate
+    | BroadcastWeights
+    | FingerprintReport
+)
+LocalMessage: TypeAlias = ScriptRequest | DaemonReply | StreamProgress
 Message: TypeAlias = PeerMessage | LocalMessage
 _HEADERS: Final = ProtobufEncoding[PeerMessage]("grapevine.v1.shared_calls.Envelope", PeerMessage, payload="data")
 _LOCAL_HEADERS: Final = Encoding[LocalMessage](LocalMessage)
@@ -623,14 +636,16 @@ def decode(data: bytes) -> Message:
         raise ValueError("invalid message")
     if prefix == _LOCAL_PREFIX:
         local = _LOCAL_HEADERS.decode(data[8:end])
-        return local if isinstance(local, Progress) else local._replace(data=data[end:])
+        return local if isinstance(local, StreamProgress) else local._replace(data=data[end:])
     message = _HEADERS.decode(data[8:end], data[end:])
-    if isinstance(message, Entry) and not (message.position and _has_valid_shards(message.division, message.sources)):
+    if isinstance(message, LogEntry) and not (
+        message.position and _has_valid_shards(message.division, message.sources)
+    ):
         raise ValueError("invalid message")
     return message
 
 
-def _has_valid_shards(division: Division, sources: Mapping[int, int]) -> bool:
+def _has_valid_shards(division: ShardSizes, sources: Mapping[int, int]) -> bool:
     return division.keys() == sources.keys() and all(rows > 0 for rows in division.values())
 
 

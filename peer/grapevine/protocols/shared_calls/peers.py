@@ -6,14 +6,14 @@ import math
 from typing import Final
 
 from grapevine.balancing.silence import SILENT_SECONDS, SilenceLimit
-from grapevine.protocols.shared_calls.messages import Position, Status
+from grapevine.protocols.shared_calls.messages import PeerStatus, Position
 
 #: The maximum of each peer's adaptive timeout (`SilenceLimit`), and the factor by which each message shrinks the timeout.
 MAX_SILENT_SECONDS: Final = 20.0
 SILENT_DECAY: Final = 0.998
 
 
-class Peers:
+class PeerTable:
     """One peer's view of the other peers.
 
     The driver maintains `local`, `num_transfers`, `delay`, `waited` and `round_trip`.
@@ -33,7 +33,7 @@ class Peers:
     def __init__(self, slot: int) -> None:
         self.links: set[int] = set()
         self.local = {slot}
-        self.statuses: dict[int, Status] = {}
+        self.statuses: dict[int, PeerStatus] = {}
         self.stepped: Position = ()
         self.has_met_primary = False
         self.num_transfers = 0
@@ -64,9 +64,9 @@ class Peers:
         """Return whether another peer has been silent for half of the base timeout."""
         return peer != self._slot and now > self._heard_at[peer] + SILENT_SECONDS / 2
 
-    def record_status(self, peer: int, status: Status, now: float) -> None:
+    def record_status(self, peer: int, status: PeerStatus, now: float) -> None:
         """Store a peer's latest status."""
-        if status.has_ended and not self.statuses.get(peer, Status()).has_ended:
+        if status.has_ended and not self.statuses.get(peer, PeerStatus()).has_ended:
             self._ended_at = now
         self.statuses[peer] = status
         self.stepped = max(self.stepped, status.stepped)
@@ -93,13 +93,13 @@ class Peers:
     def _is_live(self, peer: int, now: float) -> bool:
         return peer in self._heard_at and now < self._heard_at[peer] + self._limits[peer].seconds + self.delay
 
-    def live(self, now: float) -> dict[int, Status]:
+    def live(self, now: float) -> dict[int, PeerStatus]:
         """Return the statuses of the other peers that neither timed out nor left."""
         return {
             peer: status for peer, status in self.statuses.items() if self._is_live(peer, now) and not status.has_left
         }
 
-    def reliable(self, now: float) -> dict[int, Status]:
+    def reliable(self, now: float) -> dict[int, PeerStatus]:
         """Like `live`, but omit running peers that sent nothing since another peer finished. They may have finished too."""
         return {
             peer: each

@@ -13,15 +13,15 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
-from grapevine.balancing.shards import Divisions, divide
+from grapevine.balancing.shards import ShardBalancer, assign_shards
 from grapevine.protocols.shared_calls.log import NEAR_SECONDS
-from grapevine.protocols.shared_calls.messages import Cost, Division, Obstacle, Plan, Status
-from grapevine.protocols.shared_calls.retries import MARGIN, Retries
-from grapevine.protocols.shared_calls.step_choice import StepChoice, Verdict
+from grapevine.protocols.shared_calls.messages import CallCost, Obstacle, PeerStatus, ShardingPlan, ShardSizes
+from grapevine.protocols.shared_calls.retries import MARGIN, RetryPolicy
+from grapevine.protocols.shared_calls.step_choice import ShardingDecision, StepChoice
 
 #: The minimum overhead of a collective operation, in addition to the round-trip time.
 EXCHANGE_SECONDS: Final = 0.002
-#: A shard may exceed `Cost.max_rows` by this factor, because its size is rounded.
+#: A shard may exceed `CallCost.max_rows` by this factor, because its size is rounded.
 ROUNDING: Final = 1.25
 #: Shards are rebalanced if a pass would otherwise be slower by this fraction.
 IMBALANCE: Final = 0.04
@@ -29,7 +29,7 @@ IMBALANCE: Final = 0.04
 EVALUATION_SHARE: Final = 0.2
 
 
-class History:
+class PlanHistory:
     """The planner's state between two plans.
 
     Attributes:
@@ -38,11 +38,11 @@ class History:
     """
 
     def __init__(self) -> None:
-        self.kinds: dict[int, tuple[Divisions[dict[int, float]], Retries]] = {}
+        self.kinds: dict[int, tuple[ShardBalancer[dict[int, float]], RetryPolicy]] = {}
         self.steps = StepChoice()
 
 
-class Network(NamedTuple):
+class NetworkEstimate(NamedTuple):
     """The network parameters of the cost model. Both rates are infinite unless a link is known to be slow.
 
     Attributes:
@@ -56,25 +56,25 @@ class Network(NamedTuple):
     gradient_rate: float
 
 
-def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
+def shard_sizes_for(speeds: Mapping[int, float], rows: int, min_rows: int) -> ShardSizes:
     """Split a batch of `rows` samples by the peers' speeds, and return the shard sizes. Peers without samples are omitted."""
     return dict(_cached_shard_sizes(tuple(sorted(speeds.items())), rows, min_rows))
 
 
 @lru_cache(maxsize=256)
-def _cached_shard_sizes(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
-    parts = divide(dict(speeds), rows, min_rows)
+def _cached_shard_sizes(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> ShardSizes:
+    parts = assign_shards(dict(speeds), rows, min_rows)
     counts = {peer: len(range(rows)[part.of(rows)]) for peer, part in parts.items()}
     return {peer: count for peer, count in counts.items() if count}
 
 
 def make_plan(
-    statuses: Mapping[int, Status],
+    statuses: Mapping[int, PeerStatus],
     ready: Collection[int],
-    network: Network,
-    before: Plan,
-    history: History,
-) -> Plan:
+    network: NetworkEstimate,
+    before: ShardingPlan,
+    history: PlanHistory,
+) -> ShardingPlan:
     """Return the next sharding plan. An existing team is kept if it is almost as fast as the best one.
 
     Args:
@@ -85,7 +85,7 @@ def make_plan(
         history: The planner's state, which is updated in place.
     """
     candidates, obstacles = _find_candidates(statuses, network, before, history)
-    step = min(statuses.values(), key=_rank_steps, default=Status()).step
+    step = min(statuses.values(), key=_rank_steps, default=PeerStatus()).step
     in_step = {kind: each.verdict for kind, each in candidates.items() if each.call.cost.is_in_step}
     verdicts = {kind: each.verdict for kind, each in candidates.items()} | {**history.steps.decide(step, in_step)}
     wanted = {kind for kind, verdict in verdicts.items() if verdict.is_sharded or verdict.pays}
@@ -106,16 +106,16 @@ def make_plan(
             team = history.kinds[kind][0].choose(old, team, excess)
         if len(team) > 1 and call.seconds(team) <= limit:
             teams[kind] = team
-    return Plan(teams, obstacles, is_worth)
+    return ShardingPlan(teams, obstacles, is_worth)
 
 
-def _rank_steps(status: Status) -> tuple[bool, bool, float]:
+def _rank_steps(status: PeerStatus) -> tuple[bool, bool, float]:
     """Return the sort key for choosing the baseline: the up-to-date primary with the fastest replicated step."""
     return not (status.is_exact and status.is_near), status.is_secondary, status.step.replicated_seconds or math.inf
 
 
 def _find_candidates(
-    statuses: Mapping[int, Status], network: Network, before: Plan, history: History
+    statuses: Mapping[int, PeerStatus], network: NetworkEstimate, before: ShardingPlan, history: PlanHistory
 ) -> tuple[dict[int, _Candidate], dict[int, Obstacle]]:
     """Return the call signatures that sharding could speed up, and the bottlenecks of the others."""
     candidates: dict[int, _Candidate] = {}
@@ -130,7 +130,7 @@ def _find_candidates(
         call = _CostModel(costs, statuses, network)
         cost = call.cost
         limit = (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
-        _, retries = history.kinds.setdefault(kind, (Divisions(IMBALANCE), Retries()))
+        _, retries = history.kinds.setdefault(kind, (ShardBalancer(IMBALANCE), RetryPolicy()))
         best = call.best_team(statuses)
         sharded_seconds = cost.shared_seconds
         obstacle = cost.obstacle
@@ -156,7 +156,7 @@ def _find_candidates(
         is_sharded = retries.should_shard(
             cost.num_laps, cost.num_shared, sharded_seconds, cost.whole_seconds, slowest, lag
         )
-        verdict = Verdict(is_sharded, retries.pays, is_speculative, slowest / (cost.whole_seconds or 1.0))
+        verdict = ShardingDecision(is_sharded, retries.pays, is_speculative, slowest / (cost.whole_seconds or 1.0))
         candidates[kind] = _Candidate(call, best, limit, obstacle, verdict)
     return candidates, obstacles
 
@@ -176,7 +176,7 @@ class _Candidate(NamedTuple):
     best: dict[int, float]
     limit: float
     obstacle: Obstacle
-    verdict: Verdict
+    verdict: ShardingDecision
 
 
 class _CostModel:
@@ -186,7 +186,9 @@ class _CostModel:
         cost: The baseline: the measurements of the peer that would be fastest alone.
     """
 
-    def __init__(self, costs: Mapping[int, Cost], statuses: Mapping[int, Status], network: Network) -> None:
+    def __init__(
+        self, costs: Mapping[int, CallCost], statuses: Mapping[int, PeerStatus], network: NetworkEstimate
+    ) -> None:
         def rank(peer: int) -> tuple[bool, bool, float]:
             status = statuses[peer]
             return not (status.is_exact and status.is_near), status.is_secondary, costs[peer].whole_seconds
@@ -238,7 +240,7 @@ class _CostModel:
     def _compute_seconds(self, team: Mapping[int, float]) -> float:
         """Return the compute time of the slowest shard; infinite if a shard does not fit into its peer's memory."""
         rows = max(self.cost.rows, 1)
-        division = divide_rows(team, rows, max(self.cost.min_rows, 1))
+        division = shard_sizes_for(team, rows, max(self.cost.min_rows, 1))
         if any(count > ROUNDING * self._max_rows.get(peer, count) for peer, count in division.items()):
             return math.inf
         work = self.cost.whole_seconds * self.cost.rate

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from grapevine.protocols.shared_calls.messages import Measure
+from grapevine.protocols.shared_calls.messages import ProbeRequest
 
 #: The size of a large probe, and the number of messages that carry it.
 PROBE_BYTES, NUM_PARTS = 1 << 20, 8
@@ -77,7 +77,7 @@ class _Link:
         return self.asked_at is None and (bool(self.probes) or not self.is_known or is_old)
 
 
-class Probing:
+class LinkProber:
     """Schedules the leader's probes, and estimates the bandwidth of its links."""
 
     def __init__(self) -> None:
@@ -91,14 +91,14 @@ class Probing:
     def forget(self, peer: int) -> None:
         self._links.pop(peer, None)
 
-    def request(self, now: float) -> tuple[int, Measure] | None:
+    def request(self, now: float) -> tuple[int, ProbeRequest] | None:
         """Return the next request and its receiver, if one is due."""
         if any(each.asked_at is not None and now < each.asked_at + MAX_SECONDS for each in self._links.values()):
             return None
         for peer, link in self._links.items():
             if link.is_due(now):
                 link.asked_at = now
-                return peer, Measure(is_large=len(link.probes) == 1)
+                return peer, ProbeRequest(is_large=len(link.probes) == 1)
         return None
 
     def add(self, peer: int, waited: float, now: float) -> None:

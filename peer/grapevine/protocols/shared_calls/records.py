@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from grapevine.protocols.shared_calls.messages import GRADIENTS, Entry, Position, encode, join, split
+from grapevine.protocols.shared_calls.messages import GRADIENTS, LogEntry, Position, encode, join, split
 
 #: The retention tiers. Permanent data are kept for the entire run. Each other tier keeps only its newest `WINDOW_BYTES`.
 #: Checkpoints contain these numbers.
@@ -22,7 +22,7 @@ ENTRY_BYTES: Final = 500
 BATCH_BYTES: Final = 1 << 20
 
 
-class Record(NamedTuple):
+class LogRecord(NamedTuple):
     """An encoded log entry whose large values can be dropped separately.
 
     Attributes:
@@ -59,17 +59,17 @@ def position_of(key: bytes) -> Position:
     return tuple(number - 1 for number in struct.unpack(f">{len(key) // 8}Q", key))
 
 
-def record_of(entry: Entry, encoded: bytes = b"") -> Record:
+def record_of(entry: LogEntry, encoded: bytes = b"") -> LogRecord:
     """Return the record of an entry. `encoded` is the result of `encode(entry)`, if the caller already has it."""
     key = key_of(entry.position)
     encoded = encoded or encode(entry)
     tier, permanent = _classify(entry)
     if len(permanent) == len(entry.data):
-        return Record(key, entry.seconds, entry.gap, PERMANENT, encoded)
-    return Record(key, entry.seconds, entry.gap, tier, encode(entry._replace(data=permanent)), encoded)
+        return LogRecord(key, entry.seconds, entry.gap, PERMANENT, encoded)
+    return LogRecord(key, entry.seconds, entry.gap, tier, encode(entry._replace(data=permanent)), encoded)
 
 
-def _classify(entry: Entry) -> tuple[int, bytes]:
+def _classify(entry: LogEntry) -> tuple[int, bytes]:
     """Return the tier of an entry, and its permanent data."""
     if entry.name.startswith(GRADIENTS):
         return GRADIENT_SUMS, b""
@@ -84,7 +84,7 @@ def _classify(entry: Entry) -> tuple[int, bytes]:
         return tier, b""
 
 
-def take_batch(records: Iterable[Record]) -> tuple[list[Record], bool]:
+def take_batch(records: Iterable[LogRecord]) -> tuple[list[LogRecord], bool]:
     """Return the first records, and whether they fill a batch. If not, there are no more."""
     taken = []
     num_bytes = 0

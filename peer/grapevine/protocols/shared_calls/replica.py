@@ -4,12 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from grapevine.protocols.shared_calls.log import Log
-from grapevine.protocols.shared_calls.messages import Entries, Entry, Fetch, Position, Status, decode, join, split
+from grapevine.protocols.shared_calls.log import ReplicatedLog
+from grapevine.protocols.shared_calls.messages import (
+    FetchedEntries,
+    FetchEntries,
+    LogEntry,
+    PeerStatus,
+    Position,
+    decode,
+    join,
+    split,
+)
 from grapevine.protocols.shared_calls.records import key_of, position_of, take_batch
 
 
-class Replica:
+class LogReplica:
     """Synchronizes the local log with those of other peers, and serves its entries to them and to the script.
 
     Attributes:
@@ -19,26 +28,26 @@ class Replica:
         serial: The serial number of the last large all-reduce.
     """
 
-    def __init__(self, log: Log | None = None) -> None:
-        self.log = log or Log()
+    def __init__(self, log: ReplicatedLog | None = None) -> None:
+        self.log = log or ReplicatedLog()
         self.frontier: Position = ()
         self.is_lost = False
         self.serial = 0
-        self._source: int | None = None  # the peer that has not answered a `Fetch` yet
+        self._source: int | None = None  # the peer that has not answered a `FetchEntries` yet
 
     def has(self, position: Position) -> bool:
         """Return whether the log has the entry at this position, or shows that there is none."""
         return position <= self.frontier or position in self.log
 
-    def pass_by(self, position: Position) -> None:
+    def advance_to(self, position: Position) -> None:
         """Record that the script has logged or received all entries before this position."""
         self.frontier = max(self.frontier, before(position))
 
-    def head(self, others: Mapping[int, Status]) -> Position:
+    def head(self, others: Mapping[int, PeerStatus]) -> Position:
         """Return how far the logs of the other peers reach."""
         return max((status.frontier for status in others.values()), default=())
 
-    def fetch(self, others: Mapping[int, Status], position: Position) -> tuple[int, Fetch] | None:
+    def fetch(self, others: Mapping[int, PeerStatus], position: Position) -> tuple[int, FetchEntries] | None:
         """Return a request and its receiver, if a peer has entries that the script at this position will need."""
         if self._source in others or self.is_lost:
             return None
@@ -49,15 +58,15 @@ class Replica:
             return None
         self._source = max(others, key=lambda slot: others[slot].frontier)
         self.frontier = self.log.adopt(self.frontier, head)
-        return self._source, Fetch(self.frontier)
+        return self._source, FetchEntries(self.frontier)
 
-    def serve(self, after: Position) -> Entries:
-        """Return the reply to a `Fetch`."""
+    def serve(self, after: Position) -> FetchedEntries:
+        """Return the reply to a `FetchEntries`."""
         records, frontier = self.log.batch(after, self.frontier)
-        return Entries(frontier, after < self.log.forgotten, join(each.encoded for each in records))
+        return FetchedEntries(frontier, after < self.log.forgotten, join(each.encoded for each in records))
 
-    def extend(self, source: int, reply: Entries) -> None:
-        """Handle the reply to a `Fetch`. Raises ValueError if it is invalid."""
+    def extend(self, source: int, reply: FetchedEntries) -> None:
+        """Handle the reply to a `FetchEntries`. Raises ValueError if it is invalid."""
         if source != self._source:
             return
         self._source = None
@@ -66,7 +75,7 @@ class Replica:
             return
         for encoded in split(reply.data):
             entry = decode(encoded)
-            if not isinstance(entry, Entry):
+            if not isinstance(entry, LogEntry):
                 raise ValueError("invalid message")
             self.log.add(entry, encoded)
         self.frontier = max(self.frontier, reply.frontier)

@@ -5,20 +5,20 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from grapevine.protocols.shared_calls.messages import (
-    Ask,
-    Compute,
-    Entry,
-    Fact,
+    BroadcastWeights,
+    ComputeShards,
     GroupPlan,
-    Heal,
+    LogEntry,
     Position,
+    Replicate,
     Role,
-    Shards,
-    Whole,
+    ScriptRequest,
+    ShardReport,
+    SharedValue,
 )
 
 
-class Wait(Enum):
+class WaitReason(Enum):
     """The state of an open request: what its reply waits for."""
 
     NOTHING = auto()  # the script has a role in a streamed all-reduce, or must leave the cluster
@@ -31,7 +31,7 @@ class Wait(Enum):
     PROGRESS = auto()  # the entry or step that the script has asked for
 
 
-class Request:
+class OpenRequest:
     """A script's latest request, and the parts of the reply that are known so far.
 
     Attributes:
@@ -45,40 +45,40 @@ class Request:
         sent_to: The leader to which the report or the proposal was sent.
         role: The script's role in a streamed all-reduce.
         group: The process group between hosts for that all-reduce.
-        has_rested: Whether the peer was kept idle during this request.
+        was_idle: Whether the peer was kept idle during this request.
         low_memory_receiver: A peer that receives the state saved with this request, and is too low on memory to replicate a pass.
     """
 
-    def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
+    def __init__(self, ask: ScriptRequest, at: float, *, is_open: bool = True) -> None:
         self.ask = ask
         self.at = at
         self.is_open = is_open
-        self.shards: Shards | None = None
-        self.compute: Compute | Whole | None = None
-        self.heal: Heal | None = None
-        self.fact: Fact | None = None
+        self.shards: ShardReport | None = None
+        self.compute: ComputeShards | Replicate | None = None
+        self.heal: BroadcastWeights | None = None
+        self.fact: SharedValue | None = None
         self.sent_to: int | None = None
         self.role: Role = ""
         self.group: GroupPlan | None = None
-        self.has_rested = False
+        self.was_idle = False
         self.low_memory_receiver: int | None = None
 
     @property
-    def goal(self) -> Wait:
+    def goal(self) -> WaitReason:
         """What the request waits for, unless the state of the peer overrides it."""
         if self.fact is not None:
-            return Wait.FACT
+            return WaitReason.FACT
         if self.ask.until == "end":
-            return Wait.RELEASE
+            return WaitReason.RELEASE
         if self.low_memory_receiver is not None:
-            return Wait.TEAM
-        return Wait.PROGRESS if self.shards is None else Wait.RESULT
+            return WaitReason.TEAM
+        return WaitReason.PROGRESS if self.shards is None else WaitReason.RESULT
 
     def waits_for(self, position: Position) -> bool:
         """Return whether the script reported shards for this position, and is still waiting for the result."""
         return self.is_open and self.shards is not None and self.shards.position == position
 
-    def has_shards_of(self, slot: int, entry: Entry) -> bool:
+    def has_shards_of(self, slot: int, entry: LogEntry) -> bool:
         """Return whether the vector of the script contains exactly the shards that an entry expects from this peer."""
         own = {shard for shard, peer in entry.sources.items() if peer == slot}
         if not own:

@@ -13,7 +13,7 @@ from typing import Final
 #: Sharding replaces replication if it takes at most this fraction of the time.
 MARGIN: Final = 0.9
 #: The consecutive iterations that are needed to time each mode. The first one is a warm-up.
-SHARED_LAPS, WHOLE_LAPS = 4, 2
+SHARDED_ITERATIONS, REPLICATED_ITERATIONS = 4, 2
 #: A pause is this multiple of the time that a retry loses, so retries cost about 1 % of a long run.
 PAUSE: Final = 128
 #: Sharding is retried sooner if it only just became slower: the first pause equals the time lost, and then grows by this factor.
@@ -24,7 +24,7 @@ MIN_LOSS: Final = 0.5
 CATCH_UP: Final = 2
 
 
-class Retries:
+class RetryPolicy:
     """Chooses between sharding and replicating for one call signature, or for entire steps.
 
     Args:
@@ -75,7 +75,7 @@ class Retries:
         pays = sharded_seconds <= replicated_seconds * (1 if self.pays else MARGIN)
         if pays != self.pays:
             # If sharding was faster for a long time, the slowdown has a new cause.
-            if not pays and num_laps > since + SHARED_LAPS * self._backoff:
+            if not pays and num_laps > since + SHARDED_ITERATIONS * self._backoff:
                 self._backoff = 1
             self.pays = pays
             self._since = num_laps
@@ -83,7 +83,7 @@ class Retries:
             self._length = 0
             return pays
         num_tried = num_laps - num_shared if pays else num_shared  # iterations in the slower mode
-        length = WHOLE_LAPS if pays else SHARED_LAPS
+        length = REPLICATED_ITERATIONS if pays else SHARDED_ITERATIONS
         if self._retry is not None:
             target, deadline = self._retry
             # Waiting for peers can use up the credit. Once an iteration was sharded, the measurement is completed anyway.

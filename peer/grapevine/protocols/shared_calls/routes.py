@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
-from grapevine.allreduce.decision import Close
-from grapevine.protocols.shared_calls.messages import GroupPlan, Role, Route, Shards, Status
+from grapevine.allreduce.decision import AllReducePlan
+from grapevine.protocols.shared_calls.messages import GroupPlan, PeerStatus, Role, Route, ShardReport
 
 
-def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[int, Shards]) -> Route:
+def make_route(close: AllReducePlan, statuses: Mapping[int, PeerStatus], received: Mapping[int, ShardReport]) -> Route:
     """Return the route of an all-reduce. A host uses torch.distributed only if every member of its process group has a shard."""
     hosts = defaultdict[int, list[int]](list)
     for slot in (*close.weights, *close.receivers):
@@ -34,7 +34,7 @@ def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[i
     return Route(gates, tuple(grouped), is_streamed)
 
 
-def group_obstacle(close: Close, received: Mapping[int, Shards]) -> str:
+def group_obstacle(close: AllReducePlan, received: Mapping[int, ShardReport]) -> str:
     """Return why `--trusted-network` can't work for this all-reduce, or "" if it can or no peer uses the option."""
     offers = {slot: offer for slot in close.owners if (offer := received[slot].offer) is not None}
     others = {*close.owners} - offers.keys()
@@ -44,7 +44,7 @@ def group_obstacle(close: Close, received: Mapping[int, Shards]) -> str:
     return "the devices of the peers have no common backend" if len(devices) > 1 or "" in devices else ""
 
 
-def _plan_group(close: Close, received: Mapping[int, Shards]) -> GroupPlan | None:
+def _plan_group(close: AllReducePlan, received: Mapping[int, ShardReport]) -> GroupPlan | None:
     """Return the existing process group of exactly these peers, or else a new one. Return None if a peer can't join a group."""
     offers = {slot: offer for slot in close.owners if (offer := received[slot].offer) is not None}
     states = {offer.state for offer in offers.values()}
@@ -58,7 +58,7 @@ def _plan_group(close: Close, received: Mapping[int, Shards]) -> GroupPlan | Non
     return GroupPlan(number, hosts, items, is_ready=states == {"ready"})
 
 
-def is_valid(route: Route, close: Close) -> bool:
+def is_valid(route: Route, close: AllReducePlan) -> bool:
     """Return whether every participant has a node leader, and the node leader of every contributor is itself a contributor."""
     gates = route.gates
     owners = close.owners
@@ -70,7 +70,7 @@ def is_valid(route: Route, close: Close) -> bool:
     return has_node_leaders and bool(owners) and {*route.grouped, *(gates[slot] for slot in owners)} <= {*owners}
 
 
-def role_of(slot: int, route: Route, close: Close) -> Role:
+def role_of(slot: int, route: Route, close: AllReducePlan) -> Role:
     """Return the role of a peer's script in an all-reduce."""
     if not (route.is_streamed and slot in close.owners):
         return ""
@@ -83,7 +83,7 @@ def role_of(slot: int, route: Route, close: Close) -> Role:
     return "gate" if route.gates[slot] == slot else "member"
 
 
-def senders_of(node_leader: int, route: Route, close: Close) -> list[int]:
+def senders_of(node_leader: int, route: Route, close: AllReducePlan) -> list[int]:
     """Return the peers whose vectors the node leader's daemon reduces."""
     return [
         slot
@@ -92,7 +92,7 @@ def senders_of(node_leader: int, route: Route, close: Close) -> list[int]:
     ]
 
 
-def between_node_leaders(route: Route, close: Close) -> Close:
+def between_node_leaders(route: Route, close: AllReducePlan) -> AllReducePlan:
     """Return the all-reduce restricted to the node leaders."""
     gates = sorted({*route.gates.values()})
     weights = {node_leader: 1.0 for node_leader in gates if node_leader in close.owners}

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import math
 
-from grapevine.protocols.shared_calls.messages import Status
-from grapevine.protocols.shared_calls.peers import Peers
+from grapevine.protocols.shared_calls.messages import PeerStatus
+from grapevine.protocols.shared_calls.peers import PeerTable
 
 #: The heartbeat intervals. The longer one applies between a leader and a steady follower while shards and results serve as heartbeats.
 STATUS_SECONDS, STEADY_SECONDS = 0.1, 0.5
 
 
-class Publisher:
+class StatusPublisher:
     """Schedules this peer's status messages, and selects their receivers.
 
     Attributes:
@@ -35,7 +35,7 @@ class Publisher:
         """Make the next status due immediately."""
         self.due_at = self._refresh_at = -math.inf
 
-    def publish(self, status: Status, peers: Peers, now: float) -> list[tuple[int, Status]]:
+    def publish(self, status: PeerStatus, peers: PeerTable, now: float) -> list[tuple[int, PeerStatus]]:
         """Return the (receiver, status) pairs to send now, and schedule the next heartbeat."""
         slot = self._slot
         others = peers.live(now)

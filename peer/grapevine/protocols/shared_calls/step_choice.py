@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from grapevine.protocols.shared_calls.messages import StepCost
-from grapevine.protocols.shared_calls.retries import MARGIN, Retries
+from grapevine.protocols.shared_calls.retries import MARGIN, RetryPolicy
 
 #: After sharding turns out slower, at least this many steps are replicated, so that their duration is measured.
 MIN_PAUSE: Final = 4
 
 
-class Verdict(NamedTuple):
+class ShardingDecision(NamedTuple):
     """Whether to shard one call signature.
 
     Attributes:
@@ -37,9 +37,9 @@ class StepChoice:
     """The leader's choice between sharded and replicated steps."""
 
     def __init__(self) -> None:
-        self._retries = Retries(MIN_PAUSE)
+        self._retries = RetryPolicy(MIN_PAUSE)
 
-    def decide(self, step: StepCost, kinds: Mapping[int, Verdict]) -> Mapping[int, Verdict]:
+    def decide(self, step: StepCost, kinds: Mapping[int, ShardingDecision]) -> Mapping[int, ShardingDecision]:
         """Return the final decision for each call signature of a step, given the decisions from their own timings."""
         replicated = step.replicated_seconds
         sharded = step.sharded_seconds
@@ -59,6 +59,8 @@ class StepChoice:
         if is_sharded and retries.pays and chosen and len(kinds) > 1:
             return kinds
         return {
-            kind: Verdict(is_sharded, retries.pays) if kind in (chosen or kinds) else Verdict(False, False)
+            kind: ShardingDecision(is_sharded, retries.pays)
+            if kind in (chosen or kinds)
+            else ShardingDecision(False, False)
             for kind in kinds
         }

@@ -8,8 +8,8 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
-from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
-from grapevine.channel.gossip import Mixed, Offer
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
+from grapevine.channel.gossip import GradientReady, MixedModel
 from grapevine.script.gossip.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
@@ -49,7 +49,7 @@ class CommonSteps(Participant):
     def _keeps_gradient(self) -> bool:
         return False
 
-    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
         """Replace the gradient by the all-reduced one. The daemon may reply with a newer state instead."""
         slots, count, overflows = self.slots, self.count, not own.is_finite and self._gradients.has_scaler
         self._finish_request()
@@ -65,11 +65,11 @@ class CommonSteps(Participant):
             # A site that passes over its data more often than the largest one gets no more weight for that.
             weight *= count.plan.size * count.plan.stride
             settings, rate = self._settings(optimizer, own)
-            offer = Offer(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
+            offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
             offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride)
             self._report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:
-                return Sum(own.weight, own.present, own.is_finite, "")
+                return AllReduceResult(own.weight, own.present, own.is_finite, "")
             if (total := self.mixed.sum) is not None:
                 if total.weight:
                     total = total._replace(present=slots.read(gradient))
@@ -95,7 +95,7 @@ class CommonSteps(Participant):
         if self._restore(is_in_step=True):
             self.model.write()  # the site's own part of the state can have older weights
 
-    def _load(self, reply: Mixed) -> None:
+    def _load(self, reply: MixedModel) -> None:
         if reply.applied is not None:  # after a partition, the script can be ahead of the run
             self._applied, self.count.steps = reply.applied, min(self.count.steps, reply.applied[0])
             self._is_outdated = self.model.has_changed and self._gradients.summing is not None

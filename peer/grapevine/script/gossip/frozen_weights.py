@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.channel.gossip import Frozen, Weight
+from grapevine.channel.gossip import FrozenWeight, FrozenWeightsFile
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
@@ -71,12 +71,13 @@ class FrozenWeights:
             lambda module, *_: self._made.update({next(numbers): module})
         )
 
-    def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[Weight, ...], int]:
+    def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[FrozenWeight, ...], int]:
         """Return (the weights that may be sent, the checksum of the private buffers), excluding the vector's tensors `mixed`."""
         common, private = self._find(mixed)
         self._described, self._has_warned = [(name, weakref.ref(each)) for name, each in common], False
         weights = (
-            Weight(f"{name} {[*each.shape]} {each.dtype}", checksum_of([each]), each.nbytes) for name, each in common
+            FrozenWeight(f"{name} {[*each.shape]} {each.dtype}", checksum_of([each]), each.nbytes)
+            for name, each in common
         )
         return tuple(weights), checksum_of(private) & SHORT
 
@@ -107,7 +108,7 @@ class FrozenWeights:
                         common.append((f"{path}.{name}", tensor))
         return common, private
 
-    def _serve(self, message: Frozen) -> None:
+    def _serve(self, message: FrozenWeightsFile) -> None:
         """Send these weights to the daemon, or load them. Raises ClusterError."""
         tensors = [self._described[number][1]() for number in message.numbers]
         if not message.path:

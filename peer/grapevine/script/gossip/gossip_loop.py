@@ -13,17 +13,17 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
-from grapevine.balancing.pace import Pace
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
+from grapevine.balancing.pace import SpeedupMeter
 from grapevine.balancing.shards import WHOLE
-from grapevine.channel.gossip import LATER_PHASE, Mixed
+from grapevine.channel.gossip import LATER_PHASE, MixedModel
 from grapevine.channel.shared_memory import remove_file
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.file_access.kept_files import KeptFiles
 from grapevine.script.gossip.common_steps import CommonSteps
-from grapevine.script.gossip.gradient_mixing import CURE_OF_MIXING, exchanges_gradients
+from grapevine.script.gossip.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.loop_end import LoopEnd
 from grapevine.script.gossip.model_vector import ModelVector
@@ -163,7 +163,7 @@ class GossipLoop:
         return "" if self._script is None else self._outcome.missing_sites(self._script.mixed.averaged)
 
     @property
-    def pace(self) -> Pace:
+    def pace(self) -> SpeedupMeter:
         return self._times.pace
 
     def summary(self) -> list[str]:
@@ -229,15 +229,15 @@ class GossipLoop:
         else:
             self._daemon.finish(script.save)
 
-    # `Adder`
+    # `Reducer`
 
     def allocate(self, num_elements: int) -> Tensor:
         return torch.empty(num_elements, dtype=torch.float32, device="cpu")
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         if self._script is None or self.gradients.summing is None or not self._daemon.is_open:
             return SKIPPED
-        return self._script.add_up(self.gradients.summing, contribution)
+        return self._script.all_reduce(self.gradients.summing, contribution)
 
     # steps
 
@@ -247,7 +247,7 @@ class GossipLoop:
         return self._sites.samples_of_step(is_following=self._script is not None and self._script.count.is_following)
 
     def _before_step(self, samples: float, *_: object) -> bool:
-        """Return whether the optimizer steps with its local gradient. If not, `add_up` is called next."""
+        """Return whether the optimizer steps with its local gradient. If not, `all_reduce` is called next."""
         if self._daemon.is_open and (self._script is None or self._end_phase(self._script)):
             self._begin()
         if (script := self._script) is None or (optimizer := self.gradients.summing) is None:
@@ -328,7 +328,7 @@ class GossipLoop:
         request, optimizers = self._request, self.gradients.optimizers
         exchanges = exchanges_gradients(request, optimizers, self.gradients.find_opaque())
         if exchanges and not (request.sums_gradients or request.has_own_data):
-            self._times.pace.cure = CURE_OF_MIXING
+            self._times.pace.cure = GRADIENT_MIXING_FIX
         earlier = self._script.model.parameters if self._script else ()
         with ExitStack() as files:
             try:
@@ -367,6 +367,6 @@ class GossipLoop:
 
     def _continue_alone(self, reason: str) -> None:
         if self._script is not None:
-            self._script.mixed, self._script.has_mean = Mixed(), False
+            self._script.mixed, self._script.has_mean = MixedModel(), False
         self.batches.use_part(WHOLE, 0)
         print_warning(f"{reason}; the loop continues without the cluster, with full batches")

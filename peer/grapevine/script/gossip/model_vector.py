@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.channel.gossip import Model
+from grapevine.channel.gossip import PhaseModel
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.state.model_buffers import Buffer, ModelBuffers, models_of
@@ -80,7 +80,7 @@ class ModelVector:
         fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
         path = make_file(4 * starts[-1])
         self.vector = map_vector(path, starts[-1])
-        self.message = Model(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
+        self.message = PhaseModel(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
         self.read()
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from grapevine.channel.gossip import LATER_PHASE, Averaged
+from grapevine.channel.gossip import LATER_PHASE, MeanReport
 from grapevine.channel.reached import ENDED_WITHOUT
 from grapevine.members.absence import CAUSES
 from grapevine.options.request import ClusterRequest
@@ -49,11 +49,11 @@ class Outcome:
     was_alone: bool = False
     _lost_earlier: set[int] = field(default_factory=set)
 
-    def end_phase(self, averaged: Averaged) -> None:
+    def end_phase(self, averaged: MeanReport) -> None:
         """Remember the sites that this phase has lost. To the next phase, they look like sites that have never joined."""
         self._lost_earlier.update(each.site for each in averaged.missing if each.cause == "lost")
 
-    def missing_sites(self, averaged: Averaged) -> str:
+    def missing_sites(self, averaged: MeanReport) -> str:
         """Return the notice for a run that ends without one of its sites, or an empty string.
 
         A site whose script has ended its training normally is not missing. With `--min-peers`, neither is one that has never joined."""
@@ -72,7 +72,7 @@ class Outcome:
         names = " and ".join(sites) or f"{averaged.num_lost} of its sites"
         return f"{ENDED_WITHOUT} {names}; the script has the model of the remaining sites, and the exit code is {ExitCode.INCOMPLETE:d}"
 
-    def end_block(self, averaged: Averaged) -> None:
+    def end_block(self, averaged: MeanReport) -> None:
         """Report missing sites at the end of `grapevine.join`. An exception would skip the code that saves the model."""
         if notice := self.missing_sites(averaged):
             print_notice(notice)

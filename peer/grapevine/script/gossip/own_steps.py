@@ -13,7 +13,7 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
-from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.channel.gossip import MixGradient
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
@@ -50,7 +50,7 @@ class OwnSteps(Participant):
         """Also with mixed gradients, because a graph can lack the edge to a neighbour in the round with the batch."""
         return super()._repeats_gradient or (self.slots is not None and self.count.plan.stride > 1)
 
-    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
         if not own.is_finite:
             return SKIPPED._replace(is_finite=False)
         weight = own.weight * self.count.plan.size
@@ -60,7 +60,7 @@ class OwnSteps(Participant):
             self.slots.write(gradient, present)
             if self.ask(MixGradient(self.mixed.opened, weight, is_first=not self.count.key[1])) is not None:
                 present = self.slots.read_gradient(gradient)
-        return Sum(weight, present, True, self._settings(optimizer, own)[0])
+        return AllReduceResult(weight, present, True, self._settings(optimizer, own)[0])
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips

@@ -13,10 +13,10 @@ from weakref import WeakKeyDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
-from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.channel.connection import Message
-from grapevine.channel.gossip import Mixed, MixGradient, Moved, Opened
-from grapevine.channel.messages import Save
+from grapevine.channel.gossip import MixedModel, MixGradient, ReportRequest, StepsReport
+from grapevine.channel.messages import SaveState
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
@@ -69,7 +69,7 @@ class Participant(ABC):
         times: StepTimes,
         model: ModelVector,
     ) -> None:
-        self.model, self.count, self.mixed = model, StepCount(), Mixed()
+        self.model, self.count, self.mixed = model, StepCount(), MixedModel()
         self.first, self.samples = (0, 0), 0.0
         self.has_mean = self.is_stopped = self._awaits_reply = False
         self.say_once = cache(print_notice)
@@ -106,7 +106,7 @@ class Participant(ABC):
         self.first = self.mixed.position, self.mixed.num_stepped
 
     def before_step(self, optimizer: Optimizer, samples: float) -> bool:
-        """Return whether the optimizer takes its step with its own gradient; otherwise `add_up` follows."""
+        """Return whether the optimizer takes its step with its own gradient; otherwise `all_reduce` follows."""
         self.count.add_gradient(trained_ids(optimizer))
         self.samples = 0.0 if self.skips else samples
         if self.samples and (number := self.count.key[1]) < MAX_RATES:
@@ -115,7 +115,7 @@ class Participant(ABC):
             return self.skips or (self.slots is None and not self._repeats_gradient)
         return self.samples > 0 and self._keeps_gradient
 
-    def add_up(self, optimizer: Optimizer, own: Contribution) -> Sum:
+    def all_reduce(self, optimizer: Optimizer, own: Contribution) -> AllReduceResult:
         """Replace the gradient by the one to apply. A non-finite gradient is dropped, unless a GradScaler must see it."""
         gradient = self._gradients.vector_of(optimizer)
         own = own._replace(weight=self.samples * gradient.take_density() * own.is_finite)
@@ -129,7 +129,7 @@ class Participant(ABC):
         if not self._gradients.has_scaler:
             return SKIPPED
         self.count.add_step(trained_ids(optimizer))  # the scaler skips the step
-        return Sum(0.0, (1 << len(gradient.parameters)) - 1, False, "")
+        return AllReduceResult(0.0, (1 << len(gradient.parameters)) - 1, False, "")
 
     def _repeat(self, gradient: GradientVector, own: Contribution) -> Contribution:
         """Store the gradient of a batch, or load it again in a step without one."""
@@ -178,7 +178,7 @@ class Participant(ABC):
     def _keeps_gradient(self) -> bool: ...
 
     @abstractmethod
-    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
         """Replace a gradient by that for the step."""
 
     @abstractmethod
@@ -203,12 +203,12 @@ class Participant(ABC):
 
     # requests
 
-    def ask(self, request: Moved | Lengths | MixGradient, since: float | None = None) -> Message | None:
+    def ask(self, request: StepsReport | Lengths | MixGradient, since: float | None = None) -> Message | None:
         """Send a request, and return the reply, or None if the daemon exited. `since` is when the loop began to prepare the request."""
         self._finish_request()
         since, self._awaits_reply = since or time.monotonic(), True
         self._daemon.send(request)
-        if isinstance(request, Moved) and request.leaves and self._is_silent(PATIENT_SECONDS):
+        if isinstance(request, StepsReport) and request.leaves and self._is_silent(PATIENT_SECONDS):
             print_notice("the training loop ended; waiting for the other peers and the averaged model")
         num_steps, reply = self._in_round, self._finish_request()
         self._times.add_wait(time.monotonic() - since, num_steps, self.model.vector.nbytes)
@@ -221,10 +221,10 @@ class Participant(ABC):
             if self._is_silent(SLOW_SECONDS):
                 self.say_once(SLOW_SITE)
             message = self._daemon.receive()
-            self._awaits_reply = not isinstance(message, Mixed | SitePlan | MixGradient | None)
-            if isinstance(message, Save):
+            self._awaits_reply = not isinstance(message, MixedModel | SitePlan | MixGradient | None)
+            if isinstance(message, SaveState):
                 self.save()
-            elif isinstance(message, Mixed):
+            elif isinstance(message, MixedModel):
                 self._load(message)
         return message
 
@@ -236,13 +236,13 @@ class Participant(ABC):
         is_asked = False
         self._finish_request()
         while (message := self._daemon.receive(waits=False)) is not None:
-            is_asked |= isinstance(message, Opened)
-            if isinstance(message, Save):
+            is_asked |= isinstance(message, ReportRequest)
+            if isinstance(message, SaveState):
                 self.save()
         return is_asked
 
     def _report(self, since: float | None = None, **fields: Any) -> None:
-        """Report the steps since the last report to the daemon. `fields` are additional fields of `Moved`."""
+        """Report the steps since the last report to the daemon. `fields` are additional fields of `StepsReport`."""
         moved, loss = (
             self._times.take()._replace(keeps_training=self._request.keeps_training, **fields),
             self._times.loss,
@@ -255,7 +255,7 @@ class Participant(ABC):
         self._report_at = time.monotonic() + REPORT_SECONDS
         self._times.print_news(self.mixed, self.count.plan)
 
-    def _load(self, reply: Mixed) -> None:
+    def _load(self, reply: MixedModel) -> None:
         was_over, self.mixed = self.mixed.is_over, reply
         if reply.state or reply.moments:
             self._state = Received(reply)

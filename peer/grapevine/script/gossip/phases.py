@@ -10,7 +10,7 @@ from typing import Final
 
 from torch import Tensor, nn
 
-from grapevine.channel.gossip import Averaged, Ended, Model
+from grapevine.channel.gossip import LoopEnded, MeanReport, PhaseModel
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.batch_norm import BatchNormFreezer
@@ -42,7 +42,7 @@ OWN_BUFFERS: Final = (
 )
 ALONE: Final = "the script now trains other parameters, but the other peers already finished"
 DIFFERENT: Final = "the peers ended with different models: "
-#: The causes in `Left`.
+#: The causes in `LeftCluster`.
 CAUSES: Final = {
     "phase": "only some peers trained an additional phase",
     "trained": (
@@ -77,7 +77,7 @@ class Phases:
         self._may_freeze = self._has_trained_norm = False
         self._warned: set[str] = set()
 
-    def begin(self, model: ModelVector, message: Model, *, may_freeze: bool) -> None:
+    def begin(self, model: ModelVector, message: PhaseModel, *, may_freeze: bool) -> None:
         """Join the next phase of the run. Raises ClusterError.
 
         Args:
@@ -132,9 +132,9 @@ class Phases:
 
     def end_phase(self, save: Callable[[], object]) -> None:
         """Wait until the other scripts have reached their next phase too. If all have ended instead, the loop continues alone."""
-        self._finish(Ended(goes_on=True), save)
+        self._finish(LoopEnded(goes_on=True), save)
 
-    def keep_missing(self, averaged: Averaged) -> None:
+    def keep_missing(self, averaged: MeanReport) -> None:
         for each in averaged.missing:
             self.missing.append(
                 f"in phase {self.number}, the data of peer {each.site} were missing for {each.steps} steps"
@@ -146,9 +146,9 @@ class Phases:
             self._warn(BATCH_NORM)
         if self._request.freeze_batch_norm and not self.batch_norm.has_frozen:
             self._warn(NOT_FROZEN.format(self.batch_norm.warm_up))
-        self._finish(Ended(False, checksum_of(model.tensors()), self._untrained), save)
+        self._finish(LoopEnded(False, checksum_of(model.tensors()), self._untrained), save)
 
-    def _finish(self, ended: Ended, save: Callable[[], object]) -> None:
+    def _finish(self, ended: LoopEnded, save: Callable[[], object]) -> None:
         self._daemon.send(ended)
         left = self._daemon.finish(save)
         if left.difference:

@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from grapevine.channel.gossip import Mixed, SumKey
+from grapevine.channel.gossip import MixedModel, SumKey
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.state.optimizer_state import StateError, schedulers_of
@@ -60,7 +60,7 @@ def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: b
 class Received:
     """A state that the script loads when it reaches `steps`."""
 
-    def __init__(self, reply: Mixed) -> None:
+    def __init__(self, reply: MixedModel) -> None:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:

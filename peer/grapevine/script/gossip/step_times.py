@@ -6,9 +6,9 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from grapevine.balancing.pace import Pace, cure_for
-from grapevine.balancing.shards import Part
-from grapevine.channel.gossip import Gain, Mixed, Moved
+from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
+from grapevine.balancing.shards import ShardRange
+from grapevine.channel.gossip import MixedModel, SpeedupReport, StepsReport
 from grapevine.members.site_lengths import SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.script.loader.batches import Batches
@@ -44,13 +44,13 @@ class StepTimes:
 
     def __init__(self, request: ClusterRequest, batches: Batches) -> None:
         self._has_own_batches = request.whole_batches or request.has_own_data
-        cure = cure_for(request.compress_ratio) if request.sums_gradients else CURE
-        self.pace = Pace(cure=cure, counts_samples=self._has_own_batches)
+        cure = slow_link_fix(request.compress_ratio) if request.sums_gradients else CURE
+        self.pace = SpeedupMeter(cure=cure, counts_samples=self._has_own_batches)
         self.loss: float | None = None
-        self._batches, self._new, self._gain = batches, _Unreported(), Gain()
+        self._batches, self._new, self._gain = batches, _Unreported(), SpeedupReport()
         self._stepped_at = self._gain_at = 0.0
 
-    def add_step(self, samples: float, mixed: Mixed) -> None:
+    def add_step(self, samples: float, mixed: MixedModel) -> None:
         """Record a step. If the peers use different batches, the summary counts them together as one global batch."""
         now, new = time.monotonic(), self._new
         whole = samples if self._has_own_batches else max(self._batches.num_whole, samples)
@@ -59,7 +59,7 @@ class StepTimes:
             seconds = now - self._stepped_at if self.pace.num_steps else 0.0
             new.seconds, new.longest = new.seconds + seconds, max(new.longest, seconds)
             total = samples / mixed.work if self._has_own_batches else whole
-            self.pace.use(mixed.share._replace(part=Part(0.0, min(samples / total, 1.0))))
+            self.pace.use(mixed.share._replace(part=ShardRange(0.0, min(samples / total, 1.0))))
             self.pace.round_trip = mixed.share.round_trip or self.pace.round_trip
             self.pace.add(0.0, samples, total)
         self._stepped_at = now
@@ -68,12 +68,12 @@ class StepTimes:
         self._stepped_at += seconds
         self.pace.add_wait(seconds, max(num_steps, 1), num_bytes)
 
-    def take(self) -> Moved:
+    def take(self) -> StepsReport:
         """Return a report with the measurements since the last one."""
         new, self._new = self._new, _Unreported()
         if (now := time.monotonic()) >= self._gain_at:
-            self._gain_at, self._gain = now + GAIN_SECONDS, Gain(self.pace.gain, *self.pace.limit())
-        return Moved(
+            self._gain_at, self._gain = now + GAIN_SECONDS, SpeedupReport(self.pace.gain, *self.pace.limit())
+        return StepsReport(
             num_steps=new.num_steps,
             samples=max(round(new.samples), 1),
             fraction=new.samples / new.whole if new.whole else 1.0,
@@ -84,11 +84,11 @@ class StepTimes:
             gain=self._gain,
         )
 
-    def print_news(self, mixed: Mixed, plan: SitePlan) -> None:
+    def print_news(self, mixed: MixedModel, plan: SitePlan) -> None:
         self.pace.has_unequal_sites |= plan.max_stride >= 2
         for sentence in self.pace.news():
             print_notice(sentence)
-        is_needed = mixed.share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_batches)
+        is_needed = mixed.share.num_machines > 1 and not (self.pace.is_unshardable or self._has_own_batches)
         if is_needed and (problem := self._batches.problem) is not None:
-            self.pace.is_undivided = True
+            self.pace.is_unshardable = True
             print_notice(f"{problem}. Until then, each peer computes full batches, so the steps are no faster")

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from grapevine.balancing.shards import EMPTY, WHOLE, Part, PartSchedule
+from grapevine.balancing.shards import EMPTY, WHOLE, ShardRange, ShardSchedule
 from grapevine.script.loader.own_batches import cut, num_samples, problem_with
 from grapevine.script.loader.passes import (
     LoaderBatch,
@@ -102,7 +102,7 @@ class Batches:
         self._offset = 0.0  # where it begins to read full batches, as a fraction of an epoch
         self._has_begun = self._has_ended = False
         self.min_samples = 1
-        self._schedule = PartSchedule()
+        self._schedule = ShardSchedule()
         self.own_seed = 0  # added to the seeds of worker processes, so that peers augment their samples differently
         self._order = OrderState()
         self.random = StepRandom()
@@ -199,7 +199,7 @@ class Batches:
     def _longest(self) -> int | None:
         return self._own.source.longest or self._sources.longest
 
-    def use_part(self, part: Part, delay: int, machine: int = 0) -> None:
+    def use_part(self, part: ShardRange, delay: int, machine: int = 0) -> None:
         """Switch to this shard of each batch after `delay` more training batches.
 
         With gradient accumulation, the shard changes at the first batch of a step. If that batch was already requested, it changes at the
@@ -372,7 +372,7 @@ class Batches:
             return False
         return has_used(self._target, progress.first, progress.length, progress.num_requested + 1)
 
-    def _next_part(self, progress: Progress, length: int) -> Part | None:
+    def _next_part(self, progress: Progress, length: int) -> ShardRange | None:
         """Return this peer's shard of the next batch, or None if the batch is not sharded."""
         if not self._trains_with(progress):
             return None

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, get_worker_info
 
-from grapevine.balancing.shards import Part
+from grapevine.balancing.shards import ShardRange
 from grapevine.script.loader.placeholders import placeholder_batches
 from grapevine.script.loader.random_order import CommonRandom
 from grapevine.script.patching import Method, patched
@@ -33,7 +33,7 @@ class StreamRequest(list[None]):
     """
 
     def __init__(
-        self, length: int, batch: int, part: Part | None, order: tuple[int | None, ...], min_samples: int
+        self, length: int, batch: int, part: ShardRange | None, order: tuple[int | None, ...], min_samples: int
     ) -> None:
         super().__init__([None] * length)
         self.batch, self.part, self.order, self.min_samples = batch, part, order, min_samples

@@ -23,20 +23,20 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum, optimizer_of
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution, optimizer_of
 from grapevine.allreduce.low_rank import compressed_bytes
-from grapevine.balancing.pace import Pace, cure_for
-from grapevine.balancing.shards import Share
+from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
+from grapevine.balancing.shards import ShardAssignment
 from grapevine.channel.shared_batches import (
-    Alone,
-    Project,
+    GradientReduced,
+    ProjectGradient,
     Ready,
     Restore,
-    Skipping,
     Start,
-    Step,
+    StepGradient,
+    StepsAlone,
+    StillSkipping,
     StopSkipping,
-    Summed,
     TrainingEnded,
 )
 from grapevine.channel.shared_memory import remove_file
@@ -97,8 +97,8 @@ class SplitLoop:
             ratio: The compression ratio of `--compress`, or 0.
         """
         self._num_steps = 0
-        self._ratio, daemon.cure = ratio, cure_for(ratio)
-        self.pace = Pace(is_whole=whole_batches, cure=daemon.cure)
+        self._ratio, daemon.cure = ratio, slow_link_fix(ratio)
+        self.pace = SpeedupMeter(is_whole=whole_batches, cure=daemon.cure)
         self.num_cores = 0
         self._min_peers = min_peers
         self._pid = os.getpid()
@@ -114,7 +114,7 @@ class SplitLoop:
         self._whole_seconds = 0.0  # the duration of the last step that this peer has made before it joined
         self._last_sum_at = 0.0
         self._alone_until = 0.0  # the loop takes steps without the daemon until this time
-        self._alone = Alone()
+        self._alone = StepsAlone()
         self._report_at = 0.0  # while it skips steps
         self._num_late = 0
         self._thread: int | None = None  # the one that trains
@@ -252,12 +252,12 @@ class SplitLoop:
             print_notice(f"the training is complete; the loop ended in an epoch that had no data left ({error!r})")
         return has_run_out
 
-    # `Adder`, for the gradients
+    # `Reducer`, for the gradients
 
     def allocate(self, num_elements: int) -> Tensor:
         return self._daemon.allocate(num_elements)
 
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+    def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         now, copying = time.monotonic(), self.gradients.copy_time.take()
         self._last_sum_at += copying
         total = self._add_up(vector, contribution, max(now - copying - self._computes_since, 0.0))
@@ -283,8 +283,8 @@ class SplitLoop:
         for sentence in self.pace.news():
             print_notice(sentence)
 
-    def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum:
-        own = Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
+    def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> AllReduceResult:
+        own = AllReduceResult(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
         if not self._num_sums:
             self._before_first_sum()
         if self._must_save:
@@ -338,7 +338,7 @@ class SplitLoop:
                 self._begin()
         self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
 
-    def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
+    def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> AllReduceResult | None:
         """Replace the vector by the weighted mean of those of all peers. Return None if this peer is alone.
 
         Args:
@@ -352,11 +352,13 @@ class SplitLoop:
             batch_size=self.batches.batch_size,
         )
         memory, samples = self._daemon.number_of(vector), contribution.weight
-        alone, self._alone, self._alone_until = self._alone, Alone(), 0.0
+        alone, self._alone, self._alone_until = self._alone, StepsAlone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
         factors = self.gradients.factors
         scratch = None if factors is None else self._daemon.number_of(factors.scratch)
-        self._daemon.send(Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss, scratch))
+        self._daemon.send(
+            StepGradient(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss, scratch)
+        )
         total = self._wait_for_sum()
         self._computes_since = time.monotonic()
         self.gradients.losses.is_idle = self._alone_until > 0
@@ -400,7 +402,7 @@ class SplitLoop:
 
     def _count_alone(self, samples: float, now: float) -> None:
         num_steps, before, seconds = self._alone
-        self._alone = Alone(num_steps + 1, before + samples, seconds + now - self._computes_since)
+        self._alone = StepsAlone(num_steps + 1, before + samples, seconds + now - self._computes_since)
         self._num_steps += 1
         self._computes_since = now
 
@@ -415,14 +417,14 @@ class SplitLoop:
         self._num_small -= not samples
         return samples if self._samples is None or self.batches.problem is None else self._samples
 
-    def _wait_for_sum(self) -> Sum | None:
+    def _wait_for_sum(self) -> AllReduceResult | None:
         """Return the result of a step's all-reduce, or None if the connection is lost."""
         while (message := self._daemon.receive()) is not None:
             match message:
-                case Project() if self.gradients.factors is not None:
+                case ProjectGradient() if self.gradients.factors is not None:
                     self.gradients.factors.project()
                     self._daemon.send(message)
-                case Summed():
+                case GradientReduced():
                     return self._take_result(message)
                 case Restore():
                     self._receive_state(message)
@@ -441,7 +443,7 @@ class SplitLoop:
         print_notice("the other peers finished; this peer has their final model, and its remaining epochs are empty")
         self.batches.end()
 
-    def _take_result(self, result: Summed) -> Sum:
+    def _take_result(self, result: GradientReduced) -> AllReduceResult:
         self._num_steps += 1
         self._use(result.share)
         self._report_problem()
@@ -455,7 +457,7 @@ class SplitLoop:
         total = result.sum
         return total if total.weight else total._replace(present=0)
 
-    def _use(self, share: Share | None) -> None:
+    def _use(self, share: ShardAssignment | None) -> None:
         if share is not None:
             self.pace.use(share)
             self.batches.use_part(share.part, share.delay, self.peer if share.part.start else 0)
@@ -547,7 +549,7 @@ class SplitLoop:
     def _load_if_due(self) -> None:
         self._is_stale |= self.catch_up.load_before_sum(self._num_sums)
 
-    def _skip(self, contribution: Contribution) -> Sum:
+    def _skip(self, contribution: Contribution) -> AllReduceResult:
         self.catch_up.skip_sum(self._num_sums, is_last=not contribution.last_kind)
         self._is_stale, self._computes_since = True, time.monotonic()
         return SKIPPED
@@ -560,7 +562,7 @@ class SplitLoop:
         if isinstance(self._daemon.receive(waits=False), StopSkipping):
             self.catch_up.cancel()
         else:
-            self._daemon.send(Skipping())
+            self._daemon.send(StillSkipping())
 
     # joining
 
@@ -593,5 +595,5 @@ class SplitLoop:
 
     def _continue_alone(self, reason: str) -> None:
         if self._has_begun:
-            self._use(Share())
+            self._use(ShardAssignment())
             print_notice(f"{reason}; the loop continues without the cluster")

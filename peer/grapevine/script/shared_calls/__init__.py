@@ -7,5 +7,5 @@ that is not sharded is replicated: every peer computes the full batch.
 Outputs are recorded in a replicated log. A peer that joins late or falls behind fast-forwards: it runs the script with the logged
 outputs instead of computing them, and then loads the current weights.
 
-Start with hooks.py, which intercepts forward passes. exchanges.py is the interface to the protocol (protocols/shared_calls).
+Start with hooks.py, which intercepts forward passes. communicator.py is the interface to the protocol (protocols/shared_calls).
 """

@@ -22,11 +22,11 @@ from typing import Final
 
 import torch
 
-from grapevine.protocols.shared_calls.facts import DOWNTIME, TRANSIENT, pack_seconds, unpack_seconds
 from grapevine.protocols.shared_calls.messages import Position
+from grapevine.protocols.shared_calls.shared_values import DOWNTIME, TRANSIENT, pack_seconds, unpack_seconds
 from grapevine.script.patching import patched
 from grapevine.script.shared_calls.clock_sites import decides
-from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.tensors.packing import FEW
 from grapevine.script.state.read_keys import is_user_file, read_key
 
@@ -51,7 +51,7 @@ class CommonClock:
         agree: Returns the first value that any peer proposed for a key.
     """
 
-    def __init__(self, hooks: Hooks, agree: Callable[[int, bytes], bytes]) -> None:
+    def __init__(self, hooks: TorchHooks, agree: Callable[[int, bytes], bytes]) -> None:
         self._hooks = hooks
         self._agree = agree
         self.local_offset = time.time() - _monotonic()  # from the monotonic clock to this host's wall clock
@@ -103,7 +103,9 @@ class CommonClock:
             # With short steps, a message for each reading would cost much. Idle peers get the readings from the log.
             link = hooks.parts[0].link
             is_alone = link.view.is_alone and not link.is_due(will_exchange=False)
-            seconds = reads.see_clock(key, self._local_estimate if is_alone else partial(self._propose, TRANSIENT, key))
+            seconds = reads.logged_clock_reading(
+                key, self._local_estimate if is_alone else partial(self._propose, TRANSIENT, key)
+            )
         # Until the next event, the time continues from this reading. So a timeout lasts as long on a peer that is behind.
         self._last = seconds
         self._offset = seconds - _monotonic()

@@ -1,7 +1,8 @@
 """Distinguishes numerical drift from real mismatches between peers, such as different data.
 
 Replicated computations round differently on each peer, and training amplifies the difference. A mismatch counts as drift if it is small
-or a replicated computation can explain it, and if it does not return right after a weight broadcast (recovery/healing.py). Whatever the
+or a replicated computation can explain it, and if it does not return right after a weight broadcast (recovery/weight_broadcast.py).
+Whatever the
 cause, the leader never uses a shard from a mismatched peer.
 """
 
@@ -29,22 +30,22 @@ def is_slight(own: Fingerprint, other: Fingerprint) -> bool:
     return distance(own.weights, other.weights) <= SMALL * TOLERANCE
 
 
-class Drift:
+class DriftDetector:
     """Tracks whether this peer may have drifted, and whether a repair is pending.
 
     Attributes:
         source: The peer that broadcasts its weights after this step, possibly this one. None if no repair is pending.
-        was_healed: Whether this peer was ever the target of a weight broadcast.
+        was_repaired: Whether this peer was ever the target of a weight broadcast.
         is_copying: Whether this peer is fast-forwarding only to repair drift.
-        has_whole_call: Whether it replicated a forward pass in the current step.
+        has_replicated_call: Whether it replicated a forward pass in the current step.
         has_accelerator: Whether it trains on a device other than the CPU.
     """
 
     def __init__(self) -> None:
         self.source: int | None = None
-        self.was_healed = False
+        self.was_repaired = False
         self.is_copying = False
-        self.has_whole_call = False
+        self.has_replicated_call = False
         self.has_accelerator = False
         self._all_reduced = set[int]()  # the ids of the parameters with an all-reduce since their last step
         self._is_low_precision = False  # whether replicated passes may use 16-bit floats or TF32
@@ -56,25 +57,25 @@ class Drift:
     @property
     def is_possible(self) -> bool:
         """Whether this peer recently computed outputs or gradients locally, which can cause drift."""
-        return self.has_whole_call or self._steps_at_risk > 0
+        return self.has_replicated_call or self._steps_at_risk > 0
 
-    def see_whole_call(self) -> None:
+    def record_replicated_call(self) -> None:
         """Record a replicated forward pass."""
-        self.has_whole_call = True
+        self.has_replicated_call = True
         if torch.is_autocast_enabled("cpu"):
             self._is_low_precision = True
 
-    def see_agreement(self) -> None:
+    def record_match(self) -> None:
         """Record a matching fingerprint. In a script without an optimizer, it counts as a step."""
         self._matching_steps += 1
 
-    def see_sum(self, parameters: Iterable[Tensor]) -> None:
+    def record_all_reduce(self, parameters: Iterable[Tensor]) -> None:
         """Record that the gradients of these parameters were all-reduced."""
         self._all_reduced.update(map(id, parameters))
 
-    def see_step(self, parameters: Sequence[Tensor], num_optimizers: int) -> None:
+    def record_step(self, parameters: Sequence[Tensor], num_optimizers: int) -> None:
         """Record an optimizer step on these parameters, outside a fast-forward."""
-        was_computed_locally = self.has_whole_call or any(
+        was_computed_locally = self.has_replicated_call or any(
             id(each) not in self._all_reduced and each.grad is not None for each in parameters
         )
         self._all_reduced.difference_update(map(id, parameters))
@@ -86,14 +87,14 @@ class Drift:
                 self._is_low_precision = True
         self._period = num_optimizers
         self._matching_steps += 1
-        self.has_whole_call = False
+        self.has_replicated_call = False
         self._steps_at_risk = num_optimizers if was_computed_locally else max(self._steps_at_risk - 1, 0)
 
     def widen(self, fingerprint: Fingerprint) -> Fingerprint:
         """Return the fingerprint with a wider tolerance if it may include outputs of this step's low-precision replicated passes."""
         return (
             fingerprint._replace(tolerance=HALF_TOLERANCE)
-            if self.has_whole_call and self._is_low_precision
+            if self.has_replicated_call and self._is_low_precision
             else fingerprint
         )
 

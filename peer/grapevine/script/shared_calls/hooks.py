@@ -24,32 +24,32 @@ from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import fetch
 from grapevine.script.group_of_one import refuse_other_parallelism
 from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
+from grapevine.script.shared_calls.calls.dispatch import ShardableCall, run_forward
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
 from grapevine.script.shared_calls.calls.logged import log
 from grapevine.script.shared_calls.calls.module_call import ModuleCall
-from grapevine.script.shared_calls.calls.replays import Replays
-from grapevine.script.shared_calls.calls.trainer import TrainerStep, is_worth_dealing
+from grapevine.script.shared_calls.calls.rng_history import RngHistory
+from grapevine.script.shared_calls.calls.trainer import TrainerStep, should_distribute_micro_batches
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
-from grapevine.script.shared_calls.calls.work import Work, carry_out
-from grapevine.script.shared_calls.exchanges import Exchanges
-from grapevine.script.shared_calls.loading.skipping import Skipping, passed_to_model
-from grapevine.script.shared_calls.profile.advice import whole_account
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
+from grapevine.script.shared_calls.checks.scheduler import CheckScheduler
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.loading.skipping import BatchSkipper, passed_to_model
+from grapevine.script.shared_calls.profile.advice import replicated_account
+from grapevine.script.shared_calls.profile.sharding_spec import ARGUMENTS, ShardingSpec
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.recovery.fast_forward import FastForward
-from grapevine.script.shared_calls.recovery.reads import Reads
+from grapevine.script.shared_calls.recovery.reads import TensorReadLog
 from grapevine.script.shared_calls.recovery.skipped_updates import Arguments, SkippedUpdates
 from grapevine.script.shared_calls.reduction.compressing import compressed_fraction, planned_bytes
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
-from grapevine.script.shared_calls.reduction.placeholders import Placeholders
+from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
 from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
-from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart, unwrapped
-from grapevine.script.shared_calls.trials.admission import Admission
+from grapevine.script.shared_calls.tensors.trees import FlatTree, OpaqueValue, flatten_tree, unwrapped
 from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.state.scope import JoinScope, join_scope
 from grapevine.system.torch_internals import (
@@ -69,7 +69,7 @@ WATCHED_CALLS = 3
 MAX_OPTIMIZERS = 4
 
 
-class Hooks:
+class TorchHooks:
     """Patches torch so that the forward passes of an unchanged script can be sharded across peers.
 
     Args:
@@ -85,20 +85,24 @@ class Hooks:
         has_partial_loss: Whether `loss` covers only one of the step's backward passes, as with gradient accumulation.
     """
 
-    def __init__(self, connect: Callable[[], Exchanges], group: Group, network: TrustedNetwork | None = None) -> None:
+    def __init__(
+        self, connect: Callable[[], Communicator], group: HostGroup, network: TrustedNetwork | None = None
+    ) -> None:
         self.on_first_step: Callable[[], object] = lambda: None
         self.has_trained = False
         self.is_active = False
-        self.skipping: Skipping | None = None
+        self.skipping: BatchSkipper | None = None
         self._connect = connect
         self._group = group
         self._network = network
-        self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
-        self._signatures: dict[int, dict[tuple[object, object], Kind]] = {}  # by the id of their module or trainer
+        self._parts: tuple[Communicator, PendingGradients, FastForward] | None = None
+        self._signatures: dict[
+            int, dict[tuple[object, object], CallSignature]
+        ] = {}  # by the id of their module or trainer
         self._unread = UnreadCalls()
-        self._replays = Replays()
-        self._admission = Admission()
-        self._placeholders = Placeholders()
+        self._replays = RngHistory()
+        self._admission = CheckScheduler()
+        self._placeholders = GradientPlaceholders()
         self._updates = SkippedUpdates(self._placeholders)
         self._weights: bytes | None = None  # a few elements of the weights, read after the last backward pass
         self._is_new = False  # whether the last forward pass was among the first WATCHED_CALLS of its signature
@@ -116,13 +120,13 @@ class Hooks:
         self.has_partial_loss = False
 
     @property
-    def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
+    def parts(self) -> tuple[Communicator, PendingGradients, FastForward]:
         """The engine's main components. The first access connects to the daemon."""
         if self._parts is None:
-            exchanges = self._connect()
-            pending = PendingGradients(exchanges, self._group, self._network, self._placeholders)
-            fast_forward = FastForward(exchanges)
-            self._parts = exchanges, pending, fast_forward
+            communicator = self._connect()
+            pending = PendingGradients(communicator, self._group, self._network, self._placeholders)
+            fast_forward = FastForward(communicator)
+            self._parts = communicator, pending, fast_forward
             fast_forward.before_load = self._end_fast_forward
             self._patches.callback(fast_forward.close_progress)
         return self._parts
@@ -166,26 +170,31 @@ class Hooks:
             return False
         if self._parts is None:
             return True
-        exchanges = self._parts[0]
-        if not self.has_trained and not exchanges.depth and torch.is_grad_enabled():
-            exchanges.thread = threading.get_ident()
-        return exchanges.link.is_open and exchanges.is_outside()
+        communicator = self._parts[0]
+        if not self.has_trained and not communicator.depth and torch.is_grad_enabled():
+            communicator.thread = threading.get_ident()
+        return communicator.link.is_open and communicator.is_in_script_code()
 
     def runs_script(self) -> bool:
         """Return whether the thread that trains runs the script's own code now, outside of any forward pass."""
         if self._parts is None:
             return self.is_active and threading.current_thread() is threading.main_thread()
-        exchanges = self._parts[0]
-        return self.is_active and exchanges.link.is_idle and exchanges.is_outside() and not exchanges.is_nested
+        communicator = self._parts[0]
+        return (
+            self.is_active
+            and communicator.link.is_idle
+            and communicator.is_in_script_code()
+            and not communicator.is_nested
+        )
 
-    def current_reads(self) -> Reads | None:
+    def current_reads(self) -> TensorReadLog | None:
         """Return the log for tensor values that the script reads, or None if reads are not logged at this point."""
         if self._parts is None or not (self.has_trained and self._should_intercept()):
             return None
-        exchanges, _, fast_forward = self._parts
-        return None if exchanges.is_nested else fast_forward.reads
+        communicator, _, fast_forward = self._parts
+        return None if communicator.is_nested else fast_forward.reads
 
-    def current_skipping(self) -> Skipping | None:
+    def current_skipping(self) -> BatchSkipper | None:
         """Return the batch skipper, or None if batches are not logged at this point. They are logged wherever tensor reads are."""
         return None if self.current_reads() is None else self.skipping
 
@@ -218,17 +227,17 @@ class Hooks:
         self, scope: JoinScope, call: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
         """Run the forward pass of a model outside the scope of `grapevine.join`, without sending or logging anything."""
-        exchanges = self.parts[0]
+        communicator = self.parts[0]
         leaves = tree_leaves((args, options))
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
             args, options = tree_map_only(LazyResult, LazyResult.materialize, (args, options))
-        exchanges.drift.see_whole_call()
-        with exchanges.inside("script"):
+        communicator.drift.record_replicated_call()
+        with communicator.inside("script"):
             result = call(module, *args, **options)
             scope.record_results(leaves, tree_leaves(result))
         return result
 
-    def _prepare_call(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
+    def _prepare_call(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> ShardableCall | None:
         """Find the call signature of a forward pass, and run its shardability check if one is due.
 
         Returns:
@@ -236,39 +245,47 @@ class Hooks:
         """
         given = args, options
         arguments = None
-        with suppress(Opaque):
-            arguments = take_apart(given)
+        with suppress(OpaqueValue):
+            arguments = flatten_tree(given)
         leaves = [] if arguments is None else arguments.leaves
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
             args, options = given = tree_map_only(LazyResult, LazyResult.materialize, given)
-            arguments = take_apart(given)
+            arguments = flatten_tree(given)
         is_training = torch.is_grad_enabled() and any(
             getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
         )
         key = module.training, is_training, arguments and _argument_pattern(arguments)
         subclasses = _subclasses(arguments)
-        kind = self._signatures.get(id(module), {}).get((key, subclasses))
-        if kind is None:
-            kind = self._new_signature(module, key, subclasses, is_training=is_training)
-        if kind is None:
+        signature = self._signatures.get(id(module), {}).get((key, subclasses))
+        if signature is None:
+            signature = self._new_signature(module, key, subclasses, is_training=is_training)
+        if signature is None:
             return None
-        exchanges, pending, fast_forward = self.parts
+        communicator, pending, fast_forward = self.parts
         arguments = arguments and unwrapped(arguments)
         work = ModuleCall(
-            exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
+            communicator,
+            pending,
+            self._unread,
+            self._replays,
+            signature,
+            module,
+            given,
+            arguments,
+            is_training=is_training,
         )
-        kind.costs.num_calls += 1
+        signature.costs.num_calls += 1
         work.is_far_behind = fast_forward.is_far_behind
         if arguments is None:
-            kind.recipe = Recipe(ARGUMENTS)
-        elif work.is_trial_due:
+            signature.sharding_spec = ShardingSpec(ARGUMENTS)
+        elif work.is_check_due:
             self._begin_training(work)
-            work.run_due_trial(self._admission)
+            work.run_due_check(self._admission)
         return work
 
     def _new_signature(
         self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
-    ) -> Kind | None:
+    ) -> CallSignature | None:
         """Register a new call signature.
 
         Args:
@@ -285,7 +302,7 @@ class Hooks:
         is_uninitialized = any(is_lazy(each) or each.is_meta for each in parameters)
         if is_uninitialized or len(self._signatures.get(id(owner), ())) >= MAX_SIGNATURES:
             return None
-        exchanges, _, fast_forward = self.parts
+        communicator, _, fast_forward = self.parts
         if id(owner) not in self._signatures:
             refuse_other_parallelism(model or owner)
             weakref.finalize(owner, self._signatures.pop, id(owner), None)
@@ -295,59 +312,61 @@ class Hooks:
         # The hash includes tensor subclasses only if they distinguish two signatures, because the hashes in older checkpoints lack them.
         is_variant = any(other == key for other, _ in self._signatures.get(id(owner), ()))
         number = number_of(label, [tuple(each.shape) for each in parameters], (key, subclasses) if is_variant else key)
-        kind = Kind(number, label, exchanges.gain.steps)
+        signature = CallSignature(number, label, communicator.profiler.steps)
         trained = [each for each in parameters if each.requires_grad and is_training]
-        kind.is_first = not any(
+        signature.is_first = not any(
             each.costs.trained_bytes or not trained for each in self._signatures.get(id(owner), {}).values()
         )
-        kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
-        kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
-        self._signatures.setdefault(id(owner), {})[key, subclasses] = kind
-        exchanges.gain.kinds = [*(each for kinds in self._signatures.values() for each in kinds.values())]
-        return kind
+        signature.costs.trained_bytes = planned_bytes(trained, communicator.ratio)
+        signature.compressed = 1.0 if communicator.ratio else compressed_fraction(trained)
+        self._signatures.setdefault(id(owner), {})[key, subclasses] = signature
+        communicator.profiler.signatures = [
+            *(each for signatures in self._signatures.values() for each in signatures.values())
+        ]
+        return signature
 
-    def _begin_training(self, work: Work) -> None:
+    def _begin_training(self, work: ShardableCall) -> None:
         """Rendezvous with the other peers before the first training forward pass."""
         if work.is_training and not self.has_trained:
             self.has_trained = True
             self.on_first_step()
-            with work.exchanges.inside("start waiting"):
-                work.exchanges.begin(work.mark, work.name)
-            work.exchanges.gain.begin()
-            if not work.exchanges.is_exact:
-                work.exchanges.gain.sheet.enter("fast_forward")
+            with work.communicator.inside("start waiting"):
+                work.communicator.begin(work.mark, work.name)
+            work.communicator.profiler.begin()
+            if not work.communicator.is_exact:
+                work.communicator.profiler.breakdown.enter("fast_forward")
 
-    def _run_call(self, work: Work) -> Any:
+    def _run_call(self, work: ShardableCall) -> Any:
         """Give a forward pass its position in the replicated log, run it, and return its result."""
-        exchanges, pending, fast_forward = self.parts
+        communicator, pending, fast_forward = self.parts
         self._begin_training(work)
         self._watch_compiler()
         pending.limit()
-        self._is_new = work.kind.costs.num_calls <= WATCHED_CALLS
+        self._is_new = work.signature.costs.num_calls <= WATCHED_CALLS
         if work.is_training:
             self._unread.before_training_call()
-        position = exchanges.next_position(is_training=work.is_training)
-        if work.is_training and not fast_forward.optimizers.all() and not exchanges.is_nested:
+        position = communicator.next_position(is_training=work.is_training)
+        if work.is_training and not fast_forward.optimizers.all() and not communicator.is_nested:
             self._begin_step_without_optimizer()
         fast_forward.before_call(position, is_between_passes=not pending)
-        return carry_out(work, position)
+        return run_forward(work, position)
 
     # Backward passes and optimizer steps
 
     def _begin_step_without_optimizer(self) -> None:
         """Count a training forward pass as a step, unless the script uses `backward` and did not call it since the last step."""
         if self._has_pass is not False:
-            gain = self.parts[0].gain
-            gain.steps += 1
-            gain.step()
+            profiler = self.parts[0].profiler
+            profiler.steps += 1
+            profiler.step()
         if self._has_pass:
             self._has_pass = False
 
     def _forget_steps_without_optimizer(self) -> None:
         """Count only optimizer steps. If the first forward pass runs in a closure, as in Lightning, `_before_step` misses that step."""
-        exchanges, _, fast_forward = self.parts
+        communicator, _, fast_forward = self.parts
         if not fast_forward.optimizers.all():
-            exchanges.gain.steps = 1 if self._stepped else 0
+            communicator.profiler.steps = 1 if self._stepped else 0
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
         """Finish the all-reduce before the optimizer changes the weights. During a fast-forward, arrange to skip the update.
@@ -355,41 +374,41 @@ class Hooks:
         Returns:
             Replacement arguments for `Optimizer.step`, or None to keep them.
         """
-        if self._parts is not None and self.has_trained and self._parts[0].is_outside():
-            exchanges, pending, fast_forward = self._parts
+        if self._parts is not None and self.has_trained and self._parts[0].is_in_script_code():
+            communicator, pending, fast_forward = self._parts
             # Recomputing a shard needs the weights of its forward pass. If the script changes them early, all-reduce after each `backward`.
             if self._weights is not None and self._weights != self._sample_weights():
                 pending.is_eager = True
             self._weights = None
             pending.step()
-            pending.compressing.see_step(optimizer)
+            pending.compressing.record_step(optimizer)
             self._replays.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             self._forget_steps_without_optimizer()
             fast_forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
-            if not exchanges.is_exact:
+            if not communicator.is_exact:
                 return self._updates.before_step(optimizer, args, options)
-            exchanges.gain.sheet.enter("optimizer")
+            communicator.profiler.breakdown.enter("optimizer")
         return None
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         """Count and time an optimizer step, and give recovery a chance to save or load the training state."""
-        if self._parts is not None and self.has_trained and self._parts[0].is_outside():
-            exchanges, _, fast_forward = self._parts
+        if self._parts is not None and self.has_trained and self._parts[0].is_in_script_code():
+            communicator, _, fast_forward = self._parts
             self._updates.after_step()
-            is_sharding = bool(exchanges.link.view.plan.teams)
+            is_sharding = bool(communicator.link.view.plan.teams)
             if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
-                exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
-            if exchanges.is_exact:
-                exchanges.gain.sheet.enter("script")
+                communicator.profiler.add("launching", time.monotonic() - self._step_began_at)
+            if communicator.is_exact:
+                communicator.profiler.breakdown.enter("script")
             self._forget_steps_without_optimizer()
             if self._begins_step(optimizer):
-                exchanges.gain.steps += 1
-            self._stepped[optimizer] = exchanges.gain.steps
+                communicator.profiler.steps += 1
+            self._stepped[optimizer] = communicator.profiler.steps
             self._num_passes = 0
-            exchanges.gain.step()
-            with exchanges.gain.sheet.on("sharing"):
+            communicator.profiler.step()
+            with communicator.profiler.breakdown.on("sharing"):
                 fast_forward.after_step(optimizer)
 
     def _allocate_gradients(self) -> None:
@@ -403,8 +422,8 @@ class Hooks:
         """Drop the placeholders and caches of a fast-forward, before the training state is loaded."""
         self._allocate_gradients()
         self._placeholders.clear()
-        for kind in self.parts[0].gain.kinds:
-            kind.inventory = None
+        for signature in self.parts[0].profiler.signatures:
+            signature.inventory = None
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer step counts as a new training step.
@@ -412,8 +431,8 @@ class Hooks:
         Several optimizers share one training step until one of them steps again. An optimizer that first appears later starts a new
         training phase.
         """
-        exchanges, _, fast_forward = self.parts
-        steps = exchanges.gain.steps
+        communicator, _, fast_forward = self.parts
+        steps = communicator.profiler.steps
         if optimizer in self._stepped:
             return self._stepped[optimizer] == steps
         is_later = steps > 1 or len(fast_forward.optimizers.all()) > MAX_OPTIMIZERS
@@ -422,23 +441,23 @@ class Hooks:
     @contextmanager
     def _timed_backward(self, loss: Any) -> Iterator[None]:
         """Time a backward pass, and attribute it to the step's most expensive replicated forward pass. Sharded passes time themselves."""
-        exchanges, _, fast_forward = self.parts
-        gain = exchanges.gain
+        communicator, _, fast_forward = self.parts
+        profiler = communicator.profiler
         self.has_partial_loss = self._num_passes > 0
         self._num_passes += 1
         if self._has_pass is None and not fast_forward.optimizers.all():
-            gain.steps = min(gain.steps, 1)  # the earlier calls have only built the model, as in Keras
+            profiler.steps = min(profiler.steps, 1)  # the earlier calls have only built the model, as in Keras
         self._has_pass = True
-        if not gain.whole_calls:
+        if not profiler.replicated_forward_seconds:
             yield
             return
-        before = gain.sheet.read()
+        before = profiler.breakdown.read()
         queued = 0.0
-        account = max(map(whole_account, gain.whole_calls), key=before.__getitem__)
+        account = max(map(replicated_account, profiler.replicated_forward_seconds), key=before.__getitem__)
         is_queued = type(loss) is Tensor and has_streams(loss.device)
         began = time.monotonic()
         stopwatch = Stopwatch(loss.device) if is_queued else None
-        with gain.sheet.on(account):
+        with profiler.breakdown.on(account):
             yield
         if stopwatch is not None:
             stopwatch.stop()
@@ -447,15 +466,15 @@ class Hooks:
                 last_stopwatch, host_seconds = self._last_pass
                 if last_stopwatch.has_ended():
                     queued = max(last_stopwatch.seconds() - host_seconds, 0.0)
-                    gain.sheet.queue(account, queued)
+                    profiler.breakdown.queue(account, queued)
             self._last_pass = stopwatch, time.monotonic() - began
-        gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
+        profiler.add_replicated_backward(profiler.breakdown.read()[account] - before[account] + queued)
 
     def _wrap_backward(self, backward: Method) -> Method:
         """Return the replacement for `torch.autograd.backward`, which logs the loss and times the pass."""
 
         def hooked_backward(tensors: Any, *args: Any, **options: Any) -> Any:
-            if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
+            if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_in_script_code():
                 return backward(tensors, *args, **options)
             if not self._is_scaled:
                 self._log_loss(tensors)
@@ -467,7 +486,7 @@ class Hooks:
             _, pending, fast_forward = self._parts
             # Before the first optimizer step, it is unknown whether the script changes weights early.
             if self._is_new and not fast_forward.optimizers.all():
-                pending.add_up()
+                pending.all_reduce()
             return pending.after_backward()
 
         return hooked_backward
@@ -480,11 +499,11 @@ class Hooks:
     def _log_loss(self, loss: Any) -> None:
         """Log a scalar loss. A fast-forwarding peer can't recompute it, because it may include a penalty on that peer's stale weights."""
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
-            exchanges = self.parts[0]
+            communicator = self.parts[0]
             loss = plain_alias(loss)
-            self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
+            self._loss = fetch([loss.detach()])[0] if communicator.is_exact else loss.detach()
             if self.has_trained and self._should_intercept():
-                log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
+                log(communicator, communicator.next_position(), "loss", self._loss, is_training=True)
 
     def _watch_compiler(self) -> None:
         """Register a callback with `torch.compile`, and keep it from tracing lazy outputs.
@@ -498,10 +517,10 @@ class Hooks:
 
     def _before_compiling(self, *_: object) -> None:
         """All-reduce eagerly from now on, because compiled script code, such as an optimizer step, can read `.grad` unnoticed."""
-        if self.is_active and self._parts is not None and self._parts[0].is_outside():
-            _, pending, _ = self._parts
+        if self.is_active and self._parts is not None and self._parts[0].is_in_script_code():
+            pending = self._parts[1]
             pending.is_eager = True
-            pending.add_up()
+            pending.all_reduce()
             self._allocate_gradients()
 
     def _wrap_with_logging(self, name: str, compute: Method) -> Method:
@@ -519,8 +538,8 @@ class Hooks:
                 or is_transformed()
             ):
                 return result
-            exchanges = self.parts[0]
-            log(exchanges, exchanges.next_position(), name, result, is_training=True)
+            communicator = self.parts[0]
+            log(communicator, communicator.next_position(), name, result, is_training=True)
             return result
 
         return compute_and_log
@@ -530,12 +549,12 @@ class Hooks:
 
         def hooked_scale(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
-                exchanges, pending, fast_forward = self._parts
+                communicator, pending, fast_forward = self._parts
                 fast_forward.scalers.add(scaler)
-                if exchanges.ratio:
-                    with exchanges.inside():
+                if communicator.ratio:
+                    with communicator.inside():
                         pending.compressing.scale = scaler.get_scale()
-                if exchanges.is_outside():
+                if communicator.is_in_script_code():
                     self._log_loss(outputs)
                     self._is_scaled = True
             return scale(scaler, outputs)
@@ -577,7 +596,7 @@ class Hooks:
             samples = read(trainer, *args, **options)
             if (
                 self._should_intercept()
-                and is_worth_dealing(trainer)
+                and should_distribute_micro_batches(trainer)
                 and samples[0]
                 and "training_step" not in vars(trainer)
             ):
@@ -596,16 +615,16 @@ class Hooks:
             if len(batches) < count and not trainer.accelerator.sync_gradients:
                 return torch.zeros((), device=trainer.args.device)
             del trainer.training_step
-            kind = self._signatures.get(id(trainer), {}).get(("step", ()))
-            if kind is None:
+            signature = self._signatures.get(id(trainer), {}).get(("step", ()))
+            if signature is None:
                 scope = join_scope()
                 if scope is None or scope.shares_call(model):
-                    kind = self._new_signature(trainer, "step", is_training=True, model=model)
-            if kind is None or not self._should_intercept():
+                    signature = self._new_signature(trainer, "step", is_training=True, model=model)
+            if signature is None or not self._should_intercept():
                 return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
-            exchanges, pending, _ = self.parts
-            kind.costs.num_calls += 1
-            loss: Tensor = self._run_call(TrainerStep(exchanges, pending, kind, trainer, step, batches))
+            communicator, pending, _ = self.parts
+            signature.costs.num_calls += 1
+            loss: Tensor = self._run_call(TrainerStep(communicator, pending, signature, trainer, step, batches))
             self._loss = loss.detach()
             self.has_partial_loss = False
             return loss
@@ -621,7 +640,7 @@ def _is_supported_module(module: nn.Module) -> bool:
     )
 
 
-def _argument_pattern(arguments: Tree) -> tuple[object, ...]:
+def _argument_pattern(arguments: FlatTree) -> tuple[object, ...]:
     """Return the arguments' part of a call signature: their structure, flags, dtypes and possible batch dimensions."""
     sizes = next(
         (leaf.shape[:2] for leaf in arguments.leaves if isinstance(leaf, Tensor) and leaf.dim() and not leaf.is_nested),
@@ -637,7 +656,7 @@ def _argument_pattern(arguments: Tree) -> tuple[object, ...]:
     return tuple(pattern)
 
 
-def _subclasses(arguments: Tree | None) -> tuple[object, ...]:
+def _subclasses(arguments: FlatTree | None) -> tuple[object, ...]:
     """Return the leaf index, class and per-sample attributes of each tensor argument that is not a plain tensor."""
     if arguments is None:
         return ()

@@ -15,13 +15,13 @@ from torch import Tensor
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.protocols.shared_calls.messages import (
     FAILED,
-    Ask,
-    Entry,
+    DaemonReply,
+    LogEntry,
     Message,
     Notice,
     Position,
-    Progress,
-    View,
+    ScriptRequest,
+    StreamProgress,
     decode,
     encode,
     join,
@@ -35,7 +35,7 @@ REPORT_SECONDS: Final = 0.05
 SHARING_REPORT_SECONDS: Final = 0.5
 
 
-class Link:
+class DaemonLink:
     """Sends requests to the daemon, and receives its replies.
 
     Args:
@@ -52,11 +52,11 @@ class Link:
     def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:
         self.is_open = True
         self.has_stream = False
-        self.view = View()
+        self.view = DaemonReply()
         self.outbox: list[bytes] = []
         self._connection = connection
         self._on_lost = on_lost
-        self._entries: dict[Position, Entry] = {}
+        self._entries: dict[Position, LogEntry] = {}
         self._positions: list[Position] = []
         self._memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
         self._new_file = ""
@@ -79,12 +79,12 @@ class Link:
         is_rare = will_exchange or self.view.can_resume
         return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if is_rare else REPORT_SECONDS)
 
-    def ask(self, ask: Ask, *messages: Message) -> list[Message]:
+    def ask(self, ask: ScriptRequest, *messages: Message) -> list[Message]:
         """Send a request with these messages, and wait for the reply. Return the answers to them."""
         self.send(ask, *messages)
         return self.answers()
 
-    def send(self, ask: Ask, *messages: Message) -> None:
+    def send(self, ask: ScriptRequest, *messages: Message) -> None:
         """Send a request with the outbox and these messages, without waiting. `answers` receives the reply."""
         if self.is_open and not self._is_broken:
             data = join([*self.outbox, *map(encode, messages)])
@@ -109,7 +109,7 @@ class Link:
         try:
             while True:
                 view = self._receive(None)
-                if isinstance(view, View) and view.number == self._number:
+                if isinstance(view, DaemonReply) and view.number == self._number:
                     break
         except (EOFError, OSError):
             self.close()
@@ -123,7 +123,7 @@ class Link:
         for message in map(decode, split(view.data)):
             if isinstance(message, Notice):
                 self.show(message.sentence)
-            elif not isinstance(message, Entry):
+            elif not isinstance(message, LogEntry):
                 answers.append(message)
             elif message.position not in self._entries:
                 self._entries[message.position] = message
@@ -156,24 +156,24 @@ class Link:
             self.has_stream = False
         if self.has_stream:
             with suppress(OSError):  # the next request notices it
-                self._send(Progress(stop))
+                self._send(StreamProgress(stop))
 
     def progress(self, *, waits: bool) -> int:
         """Return how many elements of the streamed all-reduce are complete, or FAILED. With `waits`, block until the next update."""
         while self.has_stream:
             try:
-                message = Progress(FAILED) if self._is_broken else self._receive(None if waits else 0.0)
+                message = StreamProgress(FAILED) if self._is_broken else self._receive(None if waits else 0.0)
             except (EOFError, OSError):
-                message = Progress(FAILED)
+                message = StreamProgress(FAILED)
             if message is None:
                 break
-            if isinstance(message, Progress):
+            if isinstance(message, StreamProgress):
                 self._num_reduced = message.stop
                 waits = False
                 self.has_stream = FAILED < message.stop < self._size
         return self._num_reduced
 
-    def entry(self, position: Position) -> Entry | None:
+    def entry(self, position: Position) -> LogEntry | None:
         """Return the cached entry at this position or the first one nested in it, or None. Evict the entries of earlier events."""
         first = bisect_left(self._positions, position[:2])
         for earlier in self._positions[:first]:
@@ -199,7 +199,7 @@ class Link:
         self.is_open = False
         self.has_stream = False
         self._is_broken = False
-        self.view = View()
+        self.view = DaemonReply()
         self._entries.clear()
         self._positions.clear()
         self._connection.close()

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import Adder, Shapes
-from grapevine.allreduce.low_rank import LowRank
+from grapevine.allreduce.contribution import Reducer, Shapes
+from grapevine.allreduce.low_rank import LowRankCodec
 
 
 class Factors:
@@ -23,8 +23,8 @@ class Factors:
         scratch: The first mean from the daemon, and this peer's second factors.
     """
 
-    def __init__(self, shapes: Shapes, num_exact: int, ratio: float, adder: Adder) -> None:
-        self._shapes, self._codec = shapes, LowRank((*shapes, (num_exact,)), ratio)
+    def __init__(self, shapes: Shapes, num_exact: int, ratio: float, adder: Reducer) -> None:
+        self._shapes, self._codec = shapes, LowRankCodec((*shapes, (num_exact,)), ratio)
         self.vector, self.scratch = adder.allocate(sum(self._codec.sizes) + 1), adder.allocate(sum(self._codec.sizes))
         self._first, self._second = slice(self._codec.sizes[0]), slice(self._codec.sizes[0], len(self.scratch))
         self._tensors: list[Tensor] = []

@@ -11,7 +11,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import Adder
+from grapevine.allreduce.contribution import Reducer
 from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.script.step_gradients.agreement import NUM_MARKS
 from grapevine.script.step_gradients.factors import Factors
@@ -43,7 +43,7 @@ class GradientVector:
     """
 
     def __init__(
-        self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Adder, is_sparse: bool, ratio: float = 0.0
+        self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Reducer, is_sparse: bool, ratio: float = 0.0
     ) -> None:
         """Lay out the vector.
 

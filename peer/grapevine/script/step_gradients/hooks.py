@@ -24,7 +24,7 @@ from torch.optim import LBFGS, Optimizer, SparseAdam
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.allreduce.contribution import Adder, Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution, Reducer
 from grapevine.script.devices.timing import CopyTime
 from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
 from grapevine.script.state.model_buffers import ModelBuffers
@@ -131,7 +131,7 @@ class Gradients:
 
     def __init__(
         self,
-        adder: Adder,
+        adder: Reducer,
         weight: Callable[[], float],
         warn: Callable[[str], object] = lambda _: None,
         *,
@@ -477,13 +477,13 @@ class Gradients:
                 printed[0].fill_(mean)
         return mean
 
-    def _exchange(self, vector: GradientVector, contribution: Contribution) -> Sum:
+    def _exchange(self, vector: GradientVector, contribution: Contribution) -> AllReduceResult:
         if (factors := vector.factors) is None:
-            return self._adder.add_up(vector.vector, contribution)
+            return self._adder.all_reduce(vector.vector, contribution)
         with self.copy_time.measured():
             factors.write(vector.vector, vector.tail, contribution.weight)
         self.factors = factors
-        total, self.factors = self._adder.add_up(factors.vector, contribution), None
+        total, self.factors = self._adder.all_reduce(factors.vector, contribution), None
         with self.copy_time.measured():
             factors.read()
         return total

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.script.patching import Method, outside_compiler, patched
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.step_gradients.gradient_vector import GradientVector
@@ -193,7 +193,7 @@ class SiteGradients(Gradients):
         finally:
             self._is_in_rule = False
 
-    def _exchange(self, vector: GradientVector, contribution: Contribution) -> Sum:
+    def _exchange(self, vector: GradientVector, contribution: Contribution) -> AllReduceResult:
         total = super()._exchange(vector, contribution)
         self._absent = [each for bit, each in enumerate(vector.parameters) if not total.present >> bit & 1]
         return total

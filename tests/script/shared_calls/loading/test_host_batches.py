@@ -83,7 +83,7 @@ def test_an_idle_receiver_stores_a_bounded_number_of_batches(hosts: Hosts) -> No
     sender, receiver = hosts
     for _ in range(host_batches.MAX_BATCHES):
         assert send(sender, 1)
-        receiver.take(host_batches.Ticket(0, 0), 0.0)  # instead of waiting for its thread
+        receiver.take(host_batches.BatchId(0, 0), 0.0)  # instead of waiting for its thread
     assert not send(sender, 1)
     assert receive(receiver) == 1
     assert send(sender, 1)

@@ -18,8 +18,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from grapevine.script.shared_calls.loading.dataset_state import DatasetState
-from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, Outline, Unsupported, decode
-from grapevine.script.shared_calls.loading.placeholder import Placeholder, mark, tracked_constructors
+from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, BatchOutline, UnsupportedValue, decode
+from grapevine.script.shared_calls.loading.placeholder import PlaceholderTensor, mark, tracked_constructors
 from grapevine.script.shared_calls.loading.skipping import LoaderHistory
 
 
@@ -36,7 +36,7 @@ SMALL = [
 
 
 def test_an_outline_has_all_but_the_large_tensors() -> None:
-    outline, zeros = Outline([torch.ones(8, 1000), SMALL]), list[Tensor]()
+    outline, zeros = BatchOutline([torch.ones(8, 1000), SMALL]), list[Tensor]()
     large, small = decode(outline.encode(VALUE_BYTES), outline.classes, zeros.append)
     assert repr(small) == repr(SMALL)
     assert type(small[1]) is UserDict
@@ -46,17 +46,17 @@ def test_an_outline_has_all_but_the_large_tensors() -> None:
 
 def test_a_peer_cannot_choose_the_classes_to_instantiate() -> None:
     with pytest.raises(ValueError, match="invalid outline"):
-        decode(Outline(Pair(1, 2)).encode())
+        decode(BatchOutline(Pair(1, 2)).encode())
 
 
 @pytest.mark.parametrize("value", [torch.eye(2).to_sparse(), numpy.zeros(100_000), {1}, len, numpy.array([None])])
 def test_other_values_have_no_outline(value: object) -> None:
-    with pytest.raises(Unsupported):
-        Outline([value]).encode()
+    with pytest.raises(UnsupportedValue):
+        BatchOutline([value]).encode()
 
 
 def test_a_damaged_outline_raises_only_value_error() -> None:
-    outline, chance, num_decoded = Outline(SMALL), random.Random(0), 0
+    outline, chance, num_decoded = BatchOutline(SMALL), random.Random(0), 0
     for _ in range(2000):
         data = bytearray(outline.encode())
         data[chance.randrange(len(data))] = chance.choice(b'0123456789[],"-\0\xff')
@@ -71,8 +71,10 @@ def test_the_checksum_notices_flips_and_single_elements() -> None:
     changed = images.clone()
     changed[1, 1, 1, 1] += 1
     variants = [images, changed, *(images.flip(dim) for dim in range(4)), "a", "b", [1], [2], *numpy.eye(2)]
-    assert len({Outline(each).checksum() for each in variants}) == len(variants)
-    assert Outline(images.contiguous(memory_format=torch.channels_last)).checksum() == Outline(images).checksum()
+    assert len({BatchOutline(each).checksum() for each in variants}) == len(variants)
+    assert (
+        BatchOutline(images.contiguous(memory_format=torch.channels_last)).checksum() == BatchOutline(images).checksum()
+    )
 
 
 def test_the_generators_of_a_dataset_are_restored_in_its_twin() -> None:
@@ -89,7 +91,7 @@ def test_the_generators_of_a_dataset_are_restored_in_its_twin() -> None:
     before = state.snapshot()
     draw()
     changes, counter = state.changes_since(before)
-    twin.restore(decode(Outline(changes).encode()))
+    twin.restore(decode(BatchOutline(changes).encode()))
     assert (len(changes), counter) == (4, "")
     assert draw_twin() == draw()
 
@@ -118,7 +120,7 @@ class Origin:
     def combined(self, other: Origin) -> Origin:
         return self
 
-    def see_use(self) -> bool:
+    def record_use(self) -> bool:
         self.num_uses += 1
         return True
 
@@ -148,7 +150,7 @@ def x() -> Any:
 )
 def test_what_is_computed_from_a_placeholder_is_one_too(x: Any, use: Callable[[Any], Any]) -> None:
     with tracked_constructors():
-        assert type(use(x)) is Placeholder
+        assert type(use(x)) is PlaceholderTensor
     assert type(use(torch.zeros(4, 10_000))) is Tensor
     assert x.skipped_batch.num_uses
 

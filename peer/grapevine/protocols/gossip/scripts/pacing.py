@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from statistics import median
 from typing import Final
 
-from grapevine.balancing.shards import WHOLE, Part, divide
+from grapevine.balancing.shards import WHOLE, ShardRange, assign_shards
 from grapevine.members.loop_progress import LoopProgress
 
 #: The speed is the median of this many steps, so that an evaluation does not change it.
@@ -76,7 +76,7 @@ class Pacing:
     def step_seconds(self) -> float | None:
         return median(seconds for _, seconds in self._recent) if self._recent else None
 
-    def part(self, speeds: Mapping[int, float], batch_size: int, min_samples: int) -> Part:
+    def part(self, speeds: Mapping[int, float], batch_size: int, min_samples: int) -> ShardRange:
         """Return the shard of this peer in its next batches.
 
         Args:
@@ -84,8 +84,8 @@ class Pacing:
         """
         if batch_size < 2 * min_samples:
             return WHOLE
-        parts = divide(speeds, batch_size, min_samples, to_measure=speeds)
+        parts = assign_shards(speeds, batch_size, min_samples, to_measure=speeds)
         if (part := parts[self._peer]).size:
             return part
         first = min(round(part.start * batch_size), batch_size - min_samples)  # there are more peers than samples
-        return Part(first / batch_size, (first + min_samples) / batch_size)
+        return ShardRange(first / batch_size, (first + min_samples) / batch_size)

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from itertools import chain, combinations, product
 from typing import Final
 
-from grapevine.balancing.shards import divide
+from grapevine.balancing.shards import assign_shards
 from grapevine.protocols.shared_batches.messages import Gradient, Redo, Rows
 
 #: The time for the additional samples grows by this factor with each attempt of a step, so that every step ends.
@@ -92,7 +92,7 @@ def _divide_missing(arrived: Mapping[int, Gradient], speeds: Mapping[int, float]
     for start, stop in _gaps((span for gradient in arrived.values() for span in gradient.rows), batch_size):
         if stop - start < min_samples:
             continue
-        for slot, part in divide(workers, stop - start, min_samples).items():
+        for slot, part in assign_shards(workers, stop - start, min_samples).items():
             if rows := range(start, stop)[part.of(stop - start)]:
                 further[slot] = (*further.get(slot, ()), (rows.start, rows.stop))
     return further

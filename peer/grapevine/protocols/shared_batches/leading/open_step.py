@@ -7,8 +7,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.contribution import Sum
-from grapevine.allreduce.decision import Close, weighted_mean
+from grapevine.allreduce.contribution import AllReduceResult
+from grapevine.allreduce.decision import AllReducePlan, weighted_mean
 from grapevine.protocols.shared_batches.leading.backups import Backups
 from grapevine.protocols.shared_batches.messages import (
     Gradient,
@@ -27,7 +27,7 @@ class AllReduce:
         until: The deadline for the others; None before the first report.
     """
 
-    def __init__(self, close: Close, now: float) -> None:
+    def __init__(self, close: AllReducePlan, now: float) -> None:
         self.close = close
         self.began_at = now
         self.have: set[int] = set()
@@ -114,13 +114,13 @@ class OpenStep:
     def next_attempt(self, first: int) -> int:
         return first if self._attempt is None else self._attempt + 1
 
-    def begin_all_reduce(self, close: Close, now: float) -> None:
+    def begin_all_reduce(self, close: AllReducePlan, now: float) -> None:
         self.all_reduce, self._attempt = AllReduce(close, now), close.attempt
 
     def cancel_all_reduce(self) -> None:
         self.all_reduce = None
 
-    def total(self) -> Sum:
+    def total(self) -> AllReduceResult:
         """Return the combined metadata of the gradients, which all peers need."""
         gradients = self.gradients
         abouts = [gradient.about for gradient in gradients.values()]
@@ -128,7 +128,7 @@ class OpenStep:
         for about in abouts:
             present |= about.present
         model = min(gradients, key=lambda slot: (-gradients[slot].about.num_made, slot))
-        return Sum(
+        return AllReduceResult(
             weight=sum(about.weight for about in abouts),
             present=present,
             is_finite=all(about.is_finite for about in abouts),

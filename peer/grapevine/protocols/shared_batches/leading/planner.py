@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import partial
 
-from grapevine.balancing.shards import Divisions, Part, divide
+from grapevine.balancing.shards import ShardBalancer, ShardRange, assign_shards
 from grapevine.protocols.shared_batches.leading.history import History
 from grapevine.protocols.shared_batches.leading.open_step import AllReduce, OpenStep
 from grapevine.protocols.shared_batches.leading.resting import EndedStep
@@ -34,7 +34,7 @@ class Planner:
         self._min_samples = rules.min_samples
         self._roster = roster
         self._history = history
-        self._divisions = Divisions[dict[int, Part]](IMBALANCE)
+        self._divisions = ShardBalancer[dict[int, ShardRange]](IMBALANCE)
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
 
     def inherit(self, plan: Plan, links: set[int]) -> None:
@@ -48,7 +48,7 @@ class Planner:
         resting.add(links - plan.parts.keys())
 
     def divide_equally(self, team: Collection[int]) -> None:
-        self.plan = Plan(divide(dict.fromkeys(sorted(team), 1.0)), 0, (), dict(self._roster.resting.too_far))
+        self.plan = Plan(assign_shards(dict.fromkeys(sorted(team), 1.0)), 0, (), dict(self._roster.resting.too_far))
 
     def expect(self, slot: int, join: Join) -> None:
         """Choose the format of the vectors for a peer that participates."""
@@ -102,7 +102,7 @@ class Planner:
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in resting}
         too_far = dict(roster.resting.too_far)
         batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
-        best = divide(speeds, batch_size, self._min_samples, roster.speeds.to_measure(speeds))
+        best = assign_shards(speeds, batch_size, self._min_samples, roster.speeds.to_measure(speeds))
         chosen = self._divisions.choose(
             parts, best, partial(imbalance, best=best, speeds=speeds, batch_size=batch_size)
         )

@@ -106,11 +106,11 @@ class RestingMachines:
 
     def admit(self, slot: int) -> bool:
         """Handle a peer that participates from now on. Return whether it was idle before."""
-        has_rested, self._num_late[slot], self._num_delays[slot] = slot in self._woken, 0, 0
+        was_idle, self._num_late[slot], self._num_delays[slot] = slot in self._woken, 0, 0
         self._woken.discard(slot)
-        if not has_rested:
+        if not was_idle:
             self._team.reset()
-        return has_rested
+        return was_idle
 
     def measure_anew(self) -> None:
         """Discard the measured step times, because a peer stopped participating for a reason other than going idle."""

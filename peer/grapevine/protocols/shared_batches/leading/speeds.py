@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from grapevine.balancing.medians import median
-from grapevine.balancing.shards import Part
+from grapevine.balancing.shards import ShardRange
 
 #: The speed of a peer is the median of this many steps.
 STEPS_OF_SPEED: Final = 9
@@ -93,7 +93,7 @@ class Speeds:
 
 
 def imbalance(
-    parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float], batch_size: int
+    parts: Mapping[int, ShardRange], best: Mapping[int, ShardRange], speeds: Mapping[int, float], batch_size: int
 ) -> float:
     """Return how much longer a step takes with these shards than with the best ones, as a fraction.
 

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 from grapevine.allreduce.decision import WireName
-from grapevine.balancing.links import MIN_ROUNDED, is_bottleneck
+from grapevine.balancing.links import MIN_QUANTIZED, is_bottleneck
 from grapevine.balancing.medians import median
 from grapevine.protocols.shared_batches.probing import SLOW_BYTES
 
@@ -32,7 +32,7 @@ class Wire:
 
     def format(self, num_elements: int) -> WireName:
         """Return the format of a vector with this many elements."""
-        return self._name if num_elements >= MIN_ROUNDED else "fp32"
+        return self._name if num_elements >= MIN_QUANTIZED else "fp32"
 
     def expect(self, seconds: float, step_seconds: float) -> None:
         """Begin with `int8` if an exchange with `fp32` would take too long.
@@ -52,7 +52,7 @@ class Wire:
         """
         self._seconds.append((seconds, step_seconds))
         is_measured = len(self._seconds) == STEPS_OF_WIRE or seconds > WIRE_SECONDS
-        if self._is_decided or num_elements < MIN_ROUNDED or not is_measured:
+        if self._is_decided or num_elements < MIN_QUANTIZED or not is_measured:
             return seconds
         sending, whole = (median(column) for column in zip(*self._seconds, strict=True))
         if self._exact_seconds is not None:

@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from grapevine.script.shared_calls.calls.divided import DividedCall, Output
+from grapevine.script.shared_calls.calls.sharded_call import ShardedCall, ShardedOutput
 from grapevine.script.shared_calls.calls.shards import Shard
 from grapevine.script.shared_calls.tensors.call_context import Precision
 from grapevine.system.own_process import print_warning
@@ -103,8 +103,8 @@ class LazyResult(Tensor):
         tokens: Dummy scalars that connect tensors derived from it to the script's autograd graph.
     """
 
-    call: DividedCall
-    output: Output
+    call: ShardedCall
+    output: ShardedOutput
     tokens: list[Tensor]
     _plain: Tensor  # the placeholder in the autograd graph, which receives the values when they are gathered
     _kept: Mapping[range, Shard]  # the shards that this peer computed
@@ -114,9 +114,9 @@ class LazyResult(Tensor):
 
     @staticmethod
     def make(
-        call: DividedCall,
+        call: ShardedCall,
         tokens: Sequence[Tensor],
-        output: Output,
+        output: ShardedOutput,
         like: Tensor,
         device: torch.device,
         parent: LazyResult | None = None,
@@ -139,19 +139,19 @@ class LazyResult(Tensor):
         lazy.call = call
         lazy.output = output
         lazy._plain = plain
-        lazy.tokens = [*tokens[:1], *call.token_of(tokens, output, plain)]
+        lazy.tokens = [*tokens[:1], *call.dependency_token(tokens, output, plain)]
         lazy._kept = dict(call.shards.kept) if parent is None else parent._kept
         call.large_results.append(weakref.ref(lazy))
         lazy._materialized = lazy._gathered = lazy._origin = None
         return lazy  # type: ignore[no-any-return]
 
-    def whole_values(self) -> Tensor:
+    def gathered_values(self) -> Tensor:
         """Gather the values if necessary, and return them without an autograd graph."""
         if self._gathered is None:
             self._gathered = self._gather(self.output, self)
         return self._gathered
 
-    def _gather(self, output: Output, like: Tensor, device: torch.device | None = None) -> Tensor:
+    def _gather(self, output: ShardedOutput, like: Tensor, device: torch.device | None = None) -> Tensor:
         """All-gather this output or a tensor derived from it. Return placeholder values if a fast-forward can't provide the real ones."""
 
         def values_of(rows: range) -> list[Tensor | None]:
@@ -168,7 +168,7 @@ class LazyResult(Tensor):
         found = self.call.collect([empty], [output.dim], values_of)
         if found is not None:
             return found[0]
-        self.call.exchanges.has_zeros = True
+        self.call.communicator.has_zeros = True
         return empty.new_full(empty.shape, output.fill) if output.fill else _zeros_like(empty)
 
     def materialize(self) -> Tensor:
@@ -178,7 +178,7 @@ class LazyResult(Tensor):
                 if self._origin is not None and self._origin[0].is_gathered:
                     self._materialized = self._origin[1](self._origin[0].materialize())
                 else:
-                    self._plain.data = self.whole_values()
+                    self._plain.data = self.gathered_values()
                     self._materialized = self._plain
         vars(self._materialized).update(
             {name: value for name, value in vars(self).items() if name not in OWN_ATTRIBUTES}
@@ -228,7 +228,7 @@ class LazyResult(Tensor):
                 value = shard.derived[key] if key in shard.derived else (on_shard or function)(select(shard))
             return shard.derived.setdefault(key, value) if shard.keeps_all else value
 
-        output = Output(apply, 0, fill=fill or self.output.fill)
+        output = ShardedOutput(apply, 0, fill=fill or self.output.fill)
         tokens = self.tokens if like.requires_grad else []
         shares_memory = is_view(like)
         if like.nbytes <= SMALL_BYTES and not shares_memory:
@@ -257,7 +257,7 @@ class LazyResult(Tensor):
 
         is_unreduced = options["reduction"] == "none"
         dtype = torch.float32 if precision.casts else self.dtype
-        output = Output(apply, 0 if is_unreduced else -1)
+        output = ShardedOutput(apply, 0 if is_unreduced else -1)
         like = torch.empty(target.shape if is_unreduced else (), dtype=dtype, device="meta")
         loss = self.call.attach(self.tokens, output, self._gather(output, like, self.device))
         return loss / (target != options["ignore_index"]).sum() if is_mean else loss
@@ -324,5 +324,5 @@ class LazyResult(Tensor):
     @untraced
     def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         """Handle code that bypasses `__torch_function__`. Autograd has recorded the operation already."""
-        args, options = tree_map_only(LazyResult, LazyResult.whole_values, (args, options or {}))
+        args, options = tree_map_only(LazyResult, LazyResult.gathered_values, (args, options or {}))
         return operator(*args, **options)

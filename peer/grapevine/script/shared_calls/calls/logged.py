@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, join, split
 from grapevine.script.devices.transfers import overwrite
-from grapevine.script.shared_calls.exchanges import Exchanges
-from grapevine.script.shared_calls.tensors.packing import describe, pack, travelling, unpack
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.tensors.packing import describe, pack, select_eager_outputs, unpack
 from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
 from grapevine.system.torch_internals import tree_leaves
 
@@ -29,21 +29,21 @@ def _tensors(result: Any) -> list[Tensor]:
     ]
 
 
-def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
+def log(communicator: Communicator, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
     """Log a result and return it. A fast-forwarding peer instead overwrites the result with the logged values."""
-    if exchanges.is_exact:
-        exchanges.record(Entry(position, name, data=join([_pack(result, is_training=is_training)])))
+    if communicator.is_exact:
+        communicator.record(LogEntry(position, name, data=join([_pack(result, is_training=is_training)])))
     else:
-        entry = exchanges.lookup(position)
+        entry = communicator.lookup(position)
         if entry is not None and entry.name == name and not _replace(result, entry.data):
-            exchanges.has_zeros = True
+            communicator.has_zeros = True
     return result
 
 
 def _pack(result: Any, *, is_training: bool) -> bytes:
     """Serialize a result, without the values of large tensors."""
     tensors = _tensors(result)
-    chosen = travelling([each.nbytes for each in tensors], (), is_training=is_training)
+    chosen = select_eager_outputs([each.nbytes for each in tensors], (), is_training=is_training)
     return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
 
 

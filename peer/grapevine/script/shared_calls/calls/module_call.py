@@ -12,53 +12,53 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Entry, split
+from grapevine.protocols.shared_calls.messages import LogEntry, split
 from grapevine.script.devices.transfers import upload
-from grapevine.script.shared_calls.calls.divided import DividedCall, Output
+from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, size_of
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
-from grapevine.script.shared_calls.calls.replays import (
-    Chance,
-    Drawn,
-    Replays,
+from grapevine.script.shared_calls.calls.rng_history import (
+    CallSeeds,
+    RngHistory,
+    RngRecord,
     advance,
     rng_state_hash,
     seed_from_generator,
 )
-from grapevine.script.shared_calls.calls.shards import Shard, Shards
+from grapevine.script.shared_calls.calls.sharded_call import ShardedCall, ShardedOutput
+from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
-from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, size_of
-from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.checks.joins import weight_of
+from grapevine.script.shared_calls.checks.scheduler import CheckScheduler
+from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
+from grapevine.script.shared_calls.checks.watch import StateWatcher
+from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile import counts
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import (
+from grapevine.script.shared_calls.profile.sharding_spec import (
+    CONSTANT_OUTPUTS,
     HOOKS,
-    MEANS,
-    ONE_ROW,
+    ONE_SAMPLE,
     RESULTS,
     UNCHECKED,
-    UNCLEAR,
-    Contradicted,
-    Recipe,
+    UNKNOWN_MEAN_WEIGHTS,
+    NotShardable,
+    ShardingSpec,
 )
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
-from grapevine.script.shared_calls.tensors.call_context import own_random
+from grapevine.script.shared_calls.tensors.call_context import seeded_rng
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
-from grapevine.script.shared_calls.tensors.inventory import Inventory, ReusableInventory
+from grapevine.script.shared_calls.tensors.inventory import ModuleInventory, ReusableInventory
 from grapevine.script.shared_calls.tensors.packing import (
     ADDED,
     SAME,
-    Packed,
+    PackedResult,
     describe,
     on_host,
     pack,
-    travelling,
+    select_eager_outputs,
     unpack,
 )
-from grapevine.script.shared_calls.tensors.trees import Form, Opaque, Tree, take_apart, tensors_of
-from grapevine.script.shared_calls.trials.admission import Admission
-from grapevine.script.shared_calls.trials.joins import weight_of
-from grapevine.script.shared_calls.trials.trial import Trial
-from grapevine.script.shared_calls.trials.watch import Watch
+from grapevine.script.shared_calls.tensors.trees import FlatTree, OpaqueValue, OutputStructure, flatten_tree, tensors_of
 from grapevine.system.torch_internals import call_module, next_node_number, own_children
 from grapevine.training.devices import synchronize
 
@@ -76,15 +76,15 @@ def _call(module: nn.Module, arguments: Any) -> Any:
     return call_module(module, *arguments[0], **arguments[1])
 
 
-class ModuleCall(Work):
+class ModuleCall(ShardableCall):
     """A forward pass of a module, which can be sharded along the batch dimension.
 
     Args:
-        exchanges: The interface to the other peers.
+        communicator: The interface to the other peers.
         pending: The gradients that await the next all-reduce.
         unread: Tracks large outputs that are not gathered yet.
         replays: The random seeds of recent forward passes.
-        kind: The call signature.
+        signature: The call signature.
         module: The module that the script calls.
         given: The script's `(args, kwargs)`.
         arguments: The flattened arguments, or None if they contain anything but tensors and plain values.
@@ -96,20 +96,20 @@ class ModuleCall(Work):
 
     def __init__(
         self,
-        exchanges: Exchanges,
+        communicator: Communicator,
         pending: PendingGradients,
         unread: UnreadCalls,
-        replays: Replays,
-        kind: Kind,
+        replays: RngHistory,
+        signature: CallSignature,
         module: nn.Module,
         given: Any,
-        arguments: Tree | None,
+        arguments: FlatTree | None,
         *,
         is_training: bool,
     ) -> None:
         self._inputs = [] if arguments is None else tensors_of(arguments)
-        name = f"{kind.number} {[tuple(each.shape) for each in self._inputs if not each.is_nested]}"
-        super().__init__(exchanges, kind, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
+        name = f"{signature.number} {[tuple(each.shape) for each in self._inputs if not each.is_nested]}"
+        super().__init__(communicator, signature, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
         self._pending = pending
         self._module = module
         self._given = given
@@ -118,14 +118,18 @@ class ModuleCall(Work):
         self._replays = replays
         self._device = next(module.parameters()).device
         self._is_checked = self.is_far_behind = False
-        self._shards: Shards | None = None
+        self._shards: ShardRunner | None = None
         self._sample_weights = torch.zeros(0)  # the weight of each sample in outputs that are means
         self._find_batch_size()
 
     def _find_batch_size(self) -> None:
         """Read the batch size from the arguments, if their batch dimension is known."""
-        if self._arguments is not None and self.kind.recipe is not None and self.kind.recipe.cuts:
-            place, dim = next(iter(self.kind.recipe.cuts.items()))
+        if (
+            self._arguments is not None
+            and self.signature.sharding_spec is not None
+            and self.signature.sharding_spec.cuts
+        ):
+            place, dim = next(iter(self.signature.sharding_spec.cuts.items()))
             self.rows = self._arguments.leaves[place].shape[dim]
 
     @property
@@ -136,89 +140,97 @@ class ModuleCall(Work):
         return next((each.size(0) for each in given if isinstance(each, Tensor) and each.dim()), 1)
 
     @property
-    def _spec(self) -> Recipe:
-        assert self.kind.recipe is not None
-        return self.kind.recipe
+    def _spec(self) -> ShardingSpec:
+        assert self.signature.sharding_spec is not None
+        return self.signature.sharding_spec
 
     # Shardability checks
 
     @property
-    def is_trial_due(self) -> bool:
+    def is_check_due(self) -> bool:
         """Whether a scheduled shardability check is due. A peer that is far behind only needs to know that it may skip the pass."""
-        kind = self.kind
-        if self.is_far_behind and kind.recipe is not None and kind.recipe.form is not None:
+        signature = self.signature
+        if self.is_far_behind and signature.sharding_spec is not None and signature.sharding_spec.form is not None:
             return False
-        return kind.costs.num_calls >= kind.due and not kind.is_whole
+        return signature.costs.num_calls >= signature.due and not signature.is_whole
 
-    def run_due_trial(self, admission: Admission) -> None:
-        """Run the check that `is_trial_due` asks for, or postpone it on all peers."""
-        kind = self.kind
+    def run_due_check(self, admission: CheckScheduler) -> None:
+        """Run the check that `is_check_due` asks for, or postpone it on all peers."""
+        signature = self.signature
         module = self._module
         is_training = self.is_training
-        if admission.is_free(kind, module, is_training=is_training):
+        if admission.is_free(signature, module, is_training=is_training):
             self._run_check(is_free=True)
-        elif self._repeats_shards or admission.admits(self.exchanges, kind, module, is_training=is_training):
+        elif self._repeats_shards or admission.admits(self.communicator, signature, module, is_training=is_training):
             self._run_check()
         else:
-            kind.postpone()
+            signature.postpone()
 
     @property
     def _repeats_shards(self) -> bool:
         """Whether the script restored the generator to repeat a checked pass. Only a checked pass can do that, so the check can't wait."""
-        drawn = None if self.kind.draws is False else self._replays.find(self._rng_state)
+        drawn = None if self.signature.draws is False else self._replays.find(self._rng_state)
         return drawn is not None and drawn.chance is not None
 
-    def _recheck(self, first_rows: Sequence[int] = ()) -> bool:
+    def _recheck(self, required_samples: Sequence[int] = ()) -> bool:
         """Run a check that must precede the next shard, and return whether it passed."""
         if self._is_over_budget:
             return False
-        self._run_check(first_rows)
+        self._run_check(required_samples)
         return not self._spec.obstacle
 
     @property
     def _is_over_budget(self) -> bool:
         """Whether the time budget for checks is overdrawn. This peer then vetoes a pass that needs one, so all peers replicate it."""
-        return self.exchanges.is_exact and not (self.exchanges.budget.allows(time.monotonic()) or self._repeats_shards)
+        return self.communicator.is_exact and not (
+            self.communicator.budget.allows(time.monotonic()) or self._repeats_shards
+        )
 
-    def _run_check(self, first_rows: Sequence[int] = (), *, is_free: bool = False) -> None:
+    def _run_check(self, required_samples: Sequence[int] = (), *, is_free: bool = False) -> None:
         """Run a shardability check, and store its outcome in the call signature.
 
         Args:
-            first_rows: Samples that the gradient comparison must include.
+            required_samples: Samples that the gradient comparison must include.
             is_free: Whether the check is exempt from the time budget.
         """
         assert self._arguments is not None
-        kind = self.kind
-        before = self.kind.recipe
-        gain = self.exchanges.gain
+        signature = self.signature
+        before = self.signature.sharding_spec
+        profiler = self.communicator.profiler
         began = time.monotonic()
-        with self.exchanges.inside("trials"):
-            trial = Trial(self._module, self._arguments, lambda given: _call(self._module, given), gain.min_batch_norm)
-            recipe = trial.run(before, first_rows)
-            watch = None if recipe.obstacle else Watch(list(self._module.modules()))
+        with self.communicator.inside("trials"):
+            trial = ShardabilityCheck(
+                self._module, self._arguments, lambda given: _call(self._module, given), profiler.min_batch_norm
+            )
+            sharding_spec = trial.run(before, required_samples)
+            watch = None if sharding_spec.obstacle else StateWatcher(list(self._module.modules()))
         seconds = time.monotonic() - began
-        costs = kind.costs
-        if self.exchanges.is_exact and not is_free:  # a fast-forward runs the checks of many steps in a burst
-            self.exchanges.budget.spend(seconds)
-        is_same = recipe.divides_like(before)
+        costs = signature.costs
+        if self.communicator.is_exact and not is_free:  # a fast-forward runs the checks of many steps in a burst
+            self.communicator.budget.spend(seconds)
+        is_same = sharding_spec.shards_like(before)
         if is_same and before is not None:
-            recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
-        if recipe.obstacle != UNCLEAR:
-            if recipe.obstacle and kind.untried_step is not None:
-                self.exchanges.announce(RECHECK_FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
-            kind.untried_step = None
-        kind.learn(recipe)
-        kind.was_tried_on_zeros = self.exchanges.has_zeros
-        switches = None if watch is None else watch.switches(self._arguments.leaves, recipe.counters)
-        kind.doubts.add_trial(costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same)
+            sharding_spec = sharding_spec._replace(num_rows=max(sharding_spec.num_rows, before.num_rows))
+        if sharding_spec.obstacle != CONSTANT_OUTPUTS:
+            if sharding_spec.obstacle and signature.first_unchecked_step is not None:
+                self.communicator.announce(
+                    RECHECK_FAILED.format(signature.label, sharding_spec.obstacle, signature.first_unchecked_step)
+                )
+            signature.first_unchecked_step = None
+        signature.learn(sharding_spec)
+        signature.was_checked_on_zeros = self.communicator.has_zeros
+        switches = None if watch is None else watch.switches(self._arguments.leaves, sharding_spec.counters)
+        signature.recheck_policy.record_check(
+            costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same
+        )
         if watch is not None:
-            kind.doubts.see(costs.num_calls, self._watched_scalars(watch))
+            signature.recheck_policy.see(costs.num_calls, self._watched_scalars(watch))
         if not is_same:
             self._shards = None
         self._is_checked = True
         self._find_batch_size()
 
-    def _watched_scalars(self, watch: Watch) -> dict[Hashable, object]:
+    def _watched_scalars(self, watch: StateWatcher) -> dict[Hashable, object]:
         """Return the scalars that the model could branch on: its attributes, outer variables and scalar arguments."""
         assert self._arguments is not None
         numbers = watch.numbers(self._spec.counters)
@@ -231,50 +243,50 @@ class ModuleCall(Work):
                 numbers[place] = leaf
         return numbers
 
-    def _needs_recheck(self, watch: Watch) -> bool:
+    def _needs_recheck(self, watch: StateWatcher) -> bool:
         """Return whether the check must be repeated, because a flag changed, the batch grew, or a periodic check is due."""
         assert self._arguments is not None
-        doubts = self.kind.doubts
-        costs = self.kind.costs
-        recipe = self._spec
-        doubts.see_switches(watch.switches(self._arguments.leaves, recipe.counters))
-        doubts.see(costs.num_calls, self._watched_scalars(watch))
-        if doubts.is_urgent or self.rows > GROWTH * recipe.num_rows:
+        recheck_policy = self.signature.recheck_policy
+        costs = self.signature.costs
+        sharding_spec = self._spec
+        recheck_policy.observe_options(watch.switches(self._arguments.leaves, sharding_spec.counters))
+        recheck_policy.see(costs.num_calls, self._watched_scalars(watch))
+        if recheck_policy.is_urgent or self.rows > GROWTH * sharding_spec.num_rows:
             return True
-        is_due = doubts.is_due(costs.num_calls, costs.forward + costs.backward)
-        return is_due and self.exchanges.budget.allows(time.monotonic(), doubts.trial_seconds)
+        is_due = recheck_policy.is_due(costs.num_calls, costs.forward + costs.backward)
+        return is_due and self.communicator.budget.allows(time.monotonic(), recheck_policy.last_check_seconds)
 
     def _check_graph(self, shard: Shard) -> None:
         """Repeat the check if the size of the shard's autograd graph suggests that the model took another branch.
 
         Raises:
-            Contradicted: If the shard is unusable, and the forward pass must be replicated.
+            NotShardable: If the shard is unusable, and the forward pass must be replicated.
         """
         before = self._spec
         shards = self._shards
-        self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
-        if self.kind.doubts.is_urgent and shards is not None:
+        self.signature.recheck_policy.see(self.signature.costs.num_calls, {"nodes": shard.num_nodes})
+        if self.signature.recheck_policy.is_urgent and shards is not None:
             if self._is_over_budget:
                 shards.watch.undo_shard()
-                raise Contradicted("")  # no obstacle, so only this call is replicated
+                raise NotShardable("")  # no obstacle, so only this call is replicated
             self._run_check()
-            if not self._spec.divides_like(before) or self._spec.counts.keys() != before.counts.keys():
+            if not self._spec.shards_like(before) or self._spec.counts.keys() != before.counts.keys():
                 shards.watch.undo_shard()
-                raise Contradicted(RESULTS)
+                raise NotShardable(RESULTS)
 
     # Replicated forward passes
 
     def _fingerprint(self) -> Fingerprint:
-        return fingerprint(self.exchanges.settings, self._inventory.parameters, self._inputs)
+        return fingerprint(self.communicator.settings, self._inventory.parameters, self._inputs)
 
     @cached_property
-    def _inventory(self) -> Inventory:
+    def _inventory(self) -> ModuleInventory:
         """The module's submodules and parameters. A peer that is far behind reuses them between forward passes."""
         if not self.is_far_behind:
-            return Inventory(self._module)
-        if self.kind.inventory is None or not self.kind.inventory.is_current():
-            self.kind.inventory = ReusableInventory(self._module)
-        return self.kind.inventory
+            return ModuleInventory(self._module)
+        if self.signature.inventory is None or not self.signature.inventory.is_current():
+            self.signature.inventory = ReusableInventory(self._module)
+        return self.signature.inventory
 
     def wait_for_device(self) -> None:
         if self._spec.cuts:  # otherwise it can't be sharded, and the planner does not need its duration
@@ -286,9 +298,9 @@ class ModuleCall(Work):
         return self._spec.form is not None and (self.is_training or not self._spec.draws) and not self._repeated
 
     @property
-    def has_parts(self) -> bool:
+    def can_shard_submodules(self) -> bool:
         is_generating = self._arguments is None and not self.is_training  # with a cache, in many short calls
-        may_be_shardable = self._spec.obstacle in ("", ONE_ROW, UNCLEAR, UNCHECKED)
+        may_be_shardable = self._spec.obstacle in ("", ONE_SAMPLE, CONSTANT_OUTPUTS, UNCHECKED)
         needs_generator = self._repeated is not None and self._repeated.chance is None
         return bool(own_children(self._module)) and not (is_generating or may_be_shardable or needs_generator)
 
@@ -298,39 +310,39 @@ class ModuleCall(Work):
         return rng_state_hash(self._device)
 
     @cached_property
-    def _repeated(self) -> Drawn | None:
+    def _repeated(self) -> RngRecord | None:
         """The earlier forward pass that started from the same generator state, and whose random numbers must be repeated."""
-        return None if self.kind.draws is False else self._replays.find(self._rng_state)
+        return None if self.signature.draws is False else self._replays.find(self._rng_state)
 
     @property
-    def _seeds(self) -> Chance:
+    def _seeds(self) -> CallSeeds:
         """The random seeds of this forward pass, which are equal on all peers."""
         if self._repeated is not None and self._repeated.chance is not None:
             return self._repeated.chance
-        seed = seed_from_generator() if self.kind.draws else number_of(torch.initial_seed(), self.position)
-        return Chance(seed, self.exchanges.gain.steps if self._spec.normalizes else None)
+        seed = seed_from_generator() if self.signature.draws else number_of(torch.initial_seed(), self.position)
+        return CallSeeds(seed, self.communicator.profiler.steps if self._spec.normalizes else None)
 
-    def _record_rng_use(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
+    def _record_rng_use(self, chance: CallSeeds, pieces: Sequence[range] = ()) -> None:
         """Record the seeds and advance the script's generator, if this forward pass uses random numbers."""
-        if self.kind.draws or self._repeated:
+        if self.signature.draws or self._repeated:
             if not self._repeated:
-                self._replays.add(self._rng_state, Drawn(chance, pieces))
+                self._replays.add(self._rng_state, RngRecord(chance, pieces))
             advance(self._device, chance.seed)
 
     def run_unchanged(self) -> Any:
         repeated = self._repeated
-        if repeated is not None and repeated.chance is not None and not self.has_parts:
+        if repeated is not None and repeated.chance is not None and not self.can_shard_submodules:
             return self._repeat(repeated.pieces)
         result = self._run_timed() if self._is_estimated else _call(self._module, self._given)
-        may_draw = not (repeated or self.has_parts or self.kind.draws is False)
+        may_draw = not (repeated or self.can_shard_submodules or self.signature.draws is False)
         if may_draw and rng_state_hash(self._device) != self._rng_state:
-            self._replays.add(self._rng_state, Drawn())
+            self._replays.add(self._rng_state, RngRecord())
         return result
 
     @property
     def _is_estimated(self) -> bool:
         """Whether to time this pass, because the next one requests the first check and needs an estimate of its duration."""
-        return self.kind.is_unchecked and self.kind.costs.num_calls + 1 >= self.kind.due
+        return self.signature.is_unchecked and self.signature.costs.num_calls + 1 >= self.signature.due
 
     def _run_timed(self) -> Any:
         """Run the forward pass unchanged, and record its duration."""
@@ -338,14 +350,14 @@ class ModuleCall(Work):
         began = time.monotonic()
         result = _call(self._module, self._given)
         synchronize(self._device)
-        self.kind.unchecked_seconds = time.monotonic() - began
+        self.signature.unchecked_seconds = time.monotonic() - began
         return result
 
     def _repeat(self, pieces: Sequence[range]) -> Any:
         """Compute all shards of an earlier forward pass on this peer, so that each sample gets the same random numbers again."""
         result = MISSING
         if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._spec.obstacle and self.prepare():
-            with suppress(Contradicted):
+            with suppress(NotShardable):
                 result = self._assemble([self.shard(rows)[0] for rows in pieces], pieces, {})
         return self._run_seeded() if result is MISSING else result
 
@@ -353,9 +365,9 @@ class ModuleCall(Work):
         """Compute the full batch with a private random seed, so that a peer that skips this pass keeps the same generator state."""
         chance = self._seeds
         first = next_node_number()
-        with own_random(self._device, number_of(chance.seed, 0)):
+        with seeded_rng(self._device, number_of(chance.seed, 0)):
             result = _call(self._module, self._given)
-        self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": next_node_number() - first})
+        self.signature.recheck_policy.see(self.signature.costs.num_calls, {"nodes": next_node_number() - first})
         self._record_rng_use(chance)
         return result
 
@@ -363,14 +375,14 @@ class ModuleCall(Work):
         result = self._run_seeded() if self.is_training else _call(self._module, self._given)
         assert self._arguments is not None
         try:
-            tree = take_apart(result, objects=True)
-            form = Form.of(tree, self._arguments)
-        except Opaque:
+            tree = flatten_tree(result, objects=True)
+            form = OutputStructure.of(tree, self._arguments)
+        except OpaqueValue:
             return result, pack([], False)
         tensors = tensors_of(tree)
         chosen = self._select_eager_outputs(form, [each.nbytes for each in tensors])
-        if not self.kind.costs.num_shared:
-            self.kind.costs.result_bytes = float(
+        if not self.signature.costs.num_shared:
+            self.signature.costs.result_bytes = float(
                 sum(each.nbytes for each, travels in zip(tensors, chosen, strict=True) if travels)
             )
         is_usual = self._spec.form is not None and form.matches(self._spec.form)
@@ -378,29 +390,29 @@ class ModuleCall(Work):
             [describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)], is_usual
         )
 
-    def _select_eager_outputs(self, form: Form, sizes: Sequence[int]) -> list[bool]:
+    def _select_eager_outputs(self, form: OutputStructure, sizes: Sequence[int]) -> list[bool]:
         """Return for each output whether it is small enough to be sent immediately."""
         in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
-        return travelling(sizes, in_objects, is_training=self.is_training)
+        return select_eager_outputs(sizes, in_objects, is_training=self.is_training)
 
     # Sharded forward passes
 
-    def _make_shards(self) -> Shards | None:
+    def _make_shards(self) -> ShardRunner | None:
         """Return the object that computes shards, or None if the module has hooks or runs under `functional_call`."""
         assert self._arguments is not None
         if self._shards is None:
-            shards = Shards(
+            shards = ShardRunner(
                 self._module,
                 self._inventory,
                 self._arguments,
                 self._spec,
                 self.rows,
                 self._seeds,
-                self.exchanges.gain,
+                self.communicator.profiler,
                 has_snapshot=not self.is_far_behind,
             )
             if self._inventory.has_hooks:
-                self.kind.refuse(HOOKS)
+                self.signature.refuse(HOOKS)
             elif not self._inventory.is_functional:
                 self._shards = shards
         return self._shards
@@ -428,7 +440,7 @@ class ModuleCall(Work):
             if float(disagreement.max()) <= AGREEMENT:
                 break
             if is_last:  # otherwise every forward pass would trigger a check
-                self.kind.refuse(MEANS)
+                self.signature.refuse(UNKNOWN_MEAN_WEIGHTS)
             if is_last or not self._sample_weights.any():
                 return False
             order = disagreement.argsort(stable=True).tolist()
@@ -437,26 +449,28 @@ class ModuleCall(Work):
         return True
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
-        recipe = self._spec
+        sharding_spec = self._spec
         assert self._shards is not None
-        assert recipe.form is not None
+        assert sharding_spec.form is not None
         shard = self._shards.compute_and_keep(rows)
         fraction = len(rows) / self.rows
         self._check_graph(shard)
-        pairs = list(zip(shard.results, recipe.joins, strict=True))
+        pairs = list(zip(shard.results, sharding_spec.joins, strict=True))
         if any(
             isinstance(join, int) and (result.dim() <= join or result.shape[join] % len(rows)) for result, join in pairs
         ):
-            raise Contradicted(RESULTS)
+            raise NotShardable(RESULTS)
         sizes = [
             result.nbytes // len(rows) * self.rows if isinstance(join, int) else result.nbytes for result, join in pairs
         ]
-        share = float(self._shards.slice_of(self._sample_weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
+        share = (
+            float(self._shards.slice_of(self._sample_weights, 0, rows).sum()) if "mean" in sharding_spec.joins else 0.0
+        )
         results = []
-        for (result, join), travels in zip(pairs, self._select_eager_outputs(recipe.form, sizes), strict=True):
+        for (result, join), travels in zip(pairs, self._select_eager_outputs(sharding_spec.form, sizes), strict=True):
             fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
             if not (travels or fits_float32) or result.is_complex():
-                raise Contradicted("it has large results that float32 can't hold")
+                raise NotShardable("it has large results that float32 can't hold")
             if isinstance(join, int):
                 dim = join
             else:
@@ -474,7 +488,7 @@ class ModuleCall(Work):
         has_nan = any(each is not None and each.isnan().any() for each in checked)
         return data, not has_nan
 
-    def take(self, entry: Entry) -> Any:
+    def take(self, entry: LogEntry) -> Any:
         sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
         try:
             data = split(entry.data)
@@ -482,25 +496,25 @@ class ModuleCall(Work):
             return MISSING
         return self._assemble(data, [*sources] or [range(self.rows)], sources)
 
-    def _assemble(self, data: Sequence[bytes], all_rows: Sequence[range], sources: dict[range, int]) -> Any:
+    def _assemble(self, data: Sequence[bytes], shard_ranges: Sequence[range], sources: dict[range, int]) -> Any:
         """Merge the serialized outputs of all shards into the value that the module would have returned.
 
         Args:
             data: The serialized outputs of each shard.
-            all_rows: The sample range of each shard.
+            shard_ranges: The sample range of each shard.
             sources: The peer that computed each shard. Empty if the pass was not distributed.
 
         Returns:
             The module's result, or `MISSING` if the outputs are invalid, incomplete or inconsistent.
         """
         form = self._spec.form
-        is_exact = self.exchanges.is_exact
-        is_sharded = bool(sources) or len(all_rows) > 1
+        is_exact = self.communicator.is_exact
+        is_sharded = bool(sources) or len(shard_ranges) > 1
         try:
             unpacked = [unpack(each) for each in data]
         except ValueError:
             return MISSING
-        if form is None or len(unpacked) != len(all_rows):
+        if form is None or len(unpacked) != len(shard_ranges):
             return MISSING
         # `extra` is [shuffle seed] for a shard. For a replicated pass, it is whether the outputs have the expected structure.
         if not all(extra and extra == unpacked[0][1] for _, extra in unpacked):
@@ -519,20 +533,22 @@ class ModuleCall(Work):
         if any(each.travels and each.value is None for column in columns for each in column):
             if is_exact:
                 return MISSING
-            self.exchanges.has_zeros = True
-        if not all(_can_merge(column, all_rows) for column in columns):
-            self.kind.refuse(RESULTS)
+            self.communicator.has_zeros = True
+        if not all(_can_merge(column, shard_ranges) for column in columns):
+            self.signature.refuse(RESULTS)
             return MISSING
         match unpacked[0][1]:
             case [int(shuffle)]:
                 shards.chance = shards.chance._replace(shuffle=shuffle % (1 << 63))
             case _ if is_sharded:
                 shards.chance = shards.chance._replace(shuffle=None)
-        if sources and self.kind.untried_step is None and not self._is_checked:
-            self.kind.untried_step = self.exchanges.gain.steps + 1
-        self._record_rng_use(shards.chance, all_rows)
-        shards.kept = {rows: shard for rows, shard in shards.kept.items() if sources.get(rows) == self.exchanges.slot}
-        call = DividedCall(self.exchanges, self._pending, self.kind, shards, sources, all_rows)
+        if sources and self.signature.first_unchecked_step is None and not self._is_checked:
+            self.signature.first_unchecked_step = self.communicator.profiler.steps + 1
+        self._record_rng_use(shards.chance, shard_ranges)
+        shards.kept = {
+            rows: shard for rows, shard in shards.kept.items() if sources.get(rows) == self.communicator.slot
+        }
+        call = ShardedCall(self.communicator, self._pending, self.signature, shards, sources, shard_ranges)
         if count > len(form.places):
             vector = upload(_merge(columns.pop()), shards.device)
             values = vector.split_with_sizes([each.numel() for each in shards.statistics])
@@ -552,27 +568,31 @@ class ModuleCall(Work):
         filled.update(result)
         return filled
 
-    def _attach_outputs(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
+    def _attach_outputs(self, call: ShardedCall, columns: Sequence[Sequence[PackedResult]]) -> list[Tensor]:
         """Return the full-batch outputs as tensors in the script's graph. `columns[i][j]` is output i of shard j."""
-        recipe = self._spec
+        sharding_spec = self._spec
         results: dict[int, Tensor] = {}
         tokens: dict[int, list[Tensor]] = {}
         token = call.token([each for each in self._inputs if each.requires_grad])
-        earlier = set().union(*recipe.depends.values())
-        needs = {number: recipe.depends.get(number, ()) for number in range(len(columns)) if number not in recipe.twins}
-        for number in [*(each for each in needs if not needs[each]), *recipe.depends]:
+        earlier = set().union(*sharding_spec.depends.values())
+        needs = {
+            number: sharding_spec.depends.get(number, ())
+            for number in range(len(columns))
+            if number not in sharding_spec.output_aliases
+        }
+        for number in [*(each for each in needs if not needs[each]), *sharding_spec.depends]:
             column = columns[number]
             first = columns[number][0]
-            device = torch.device("cpu") if number in recipe.on_host else call.shards.device
+            device = torch.device("cpu") if number in sharding_spec.on_host else call.shards.device
             before = [*token, *(each for other in needs[number] for each in tokens[other])]
             if not first.requires_grad:
                 before = []
             weights = {rows: each.weight for rows, each in zip(call.pieces, column, strict=True)}
-            output = Output(partial(_result_of, number), first.dim, weights)
+            output = ShardedOutput(partial(_result_of, number), first.dim, weights)
             if first.travels:
                 value = upload(call.shards.in_batch_order(_merge(column), first.dim, call.pieces), device)
                 results[number] = call.attach(before, output, value)
-                tokens[number] = call.token_of(token, output, results[number]) if number in earlier else []
+                tokens[number] = call.dependency_token(token, output, results[number]) if number in earlier else []
             else:
                 self._unread.add(call)
                 if self.is_far_behind and len(column) == 1 and not first.shape[0] % self.rows:
@@ -580,14 +600,14 @@ class ModuleCall(Work):
                 like = torch.empty(_merged_shape(column), dtype=first.dtype, device="meta")
                 results[number] = lazy = LazyResult.make(call, before, output, like, device)
                 tokens[number] = lazy.tokens[1:]
-        return [results[recipe.twins.get(number, number)] for number in range(len(columns))]
+        return [results[sharding_spec.output_aliases.get(number, number)] for number in range(len(columns))]
 
 
 def _result_of(number: int, shard: Shard) -> Tensor:
     return shard.results[number]
 
 
-def _merged_shape(column: Sequence[Packed]) -> list[int]:
+def _merged_shape(column: Sequence[PackedResult]) -> list[int]:
     """Return the full-batch shape of an output, given its value in each shard."""
     shape = list(column[0].shape)
     dim = column[0].dim
@@ -596,17 +616,17 @@ def _merged_shape(column: Sequence[Packed]) -> list[int]:
     return shape
 
 
-def _can_merge(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
+def _can_merge(column: Sequence[PackedResult], shard_ranges: Sequence[range]) -> bool:
     """Return whether the shards' versions of one output are consistent, so that they can be merged."""
     first = column[0]
     dim = column[0].dim
     layout = first.dtype, dim, first.travels, first.requires_grad, len(first.shape)
-    for each, rows in zip(column, all_rows, strict=True):
+    for each, rows in zip(column, shard_ranges, strict=True):
         if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != layout:
             return False
         for axis, (size, first_size) in enumerate(zip(each.shape, first.shape, strict=True)):
             # The batch dimension must be proportional to the number of samples.
-            fits = size * len(all_rows[0]) == first_size * len(rows) if axis == dim else size == first_size
+            fits = size * len(shard_ranges[0]) == first_size * len(rows) if axis == dim else size == first_size
             if not fits:
                 return False
         if dim != SAME or each is first:
@@ -616,7 +636,7 @@ def _can_merge(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
     return True
 
 
-def _merge(column: Sequence[Packed]) -> Tensor:
+def _merge(column: Sequence[PackedResult]) -> Tensor:
     """Merge the shards' versions of one output. Return zeros if the log no longer has their values."""
     first = column[0]
     values = [each.value for each in column if each.value is not None]

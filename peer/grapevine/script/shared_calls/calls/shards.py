@@ -10,24 +10,30 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.calls.replays import Chance
-from grapevine.script.shared_calls.profile.gain import Gain
-from grapevine.script.shared_calls.profile.recipe import KEEPS, RESULTS, Contradicted, Recipe, raising
-from grapevine.script.shared_calls.tensors.call_context import Precision, own_random, statistics_of
+from grapevine.script.shared_calls.calls.rng_history import CallSeeds
+from grapevine.script.shared_calls.checks.watch import StateWatcher
+from grapevine.script.shared_calls.profile.profiler import Profiler
+from grapevine.script.shared_calls.profile.sharding_spec import (
+    HAS_SIDE_EFFECTS,
+    RESULTS,
+    NotShardable,
+    ShardingSpec,
+    raising,
+)
+from grapevine.script.shared_calls.tensors.call_context import Precision, running_statistics, seeded_rng
 from grapevine.script.shared_calls.tensors.digests import number_of
-from grapevine.script.shared_calls.tensors.graphs import twins_of
-from grapevine.script.shared_calls.tensors.inventory import Inventory
-from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, slice_samples
+from grapevine.script.shared_calls.tensors.graphs import duplicate_outputs
+from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
+from grapevine.script.shared_calls.tensors.rows import Rows, slice_arguments, slice_samples
 from grapevine.script.shared_calls.tensors.trees import (
-    Form,
-    Opaque,
-    Tree,
+    FlatTree,
+    OpaqueValue,
+    OutputStructure,
+    flatten_tree,
     has_changed,
-    is_filled,
-    take_apart,
+    returns_input_dict,
     tensors_of,
 )
-from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import call_module, next_node_number, version_of, with_torch_function
 
@@ -60,7 +66,7 @@ class Shard:
         self.num_nodes = 0
 
 
-class Shards:
+class ShardRunner:
     """Computes the shards of one forward pass, and keeps what is needed to recompute them if a peer fails or is late.
 
     With BatchNorm, a shard is a range in a random permutation of the batch, because a sorted batch would bias the shard's statistics.
@@ -78,17 +84,17 @@ class Shards:
     def __init__(
         self,
         module: nn.Module,
-        inventory: Inventory,
-        arguments: Tree,
-        recipe: Recipe,
+        inventory: ModuleInventory,
+        arguments: FlatTree,
+        sharding_spec: ShardingSpec,
         size: int,
-        chance: Chance,
-        gain: Gain,
+        chance: CallSeeds,
+        profiler: Profiler,
         *,
         has_snapshot: bool,
     ) -> None:
         self.size = size
-        self._profiler = gain
+        self._profiler = profiler
         self.layers = [module, *inventory.submodules]
         self.parameters = inventory.parameters
         self.records = torch.is_grad_enabled()
@@ -97,7 +103,7 @@ class Shards:
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
         self._module = module
-        self._spec = recipe
+        self._spec = sharding_spec
         self.chance = chance
         self._differentiable_indices = [
             place
@@ -117,13 +123,13 @@ class Shards:
 
     @cached_property
     def statistics(self) -> list[Tensor]:
-        return statistics_of(self.layers)
+        return running_statistics(self.layers)
 
     @cached_property
-    def watch(self) -> Watch:
-        return Watch(self.layers, self.statistics)
+    def watch(self) -> StateWatcher:
+        return StateWatcher(self.layers, self.statistics)
 
-    def numbers_of(self, rows: range) -> Rows:
+    def sample_indices(self, rows: range) -> Rows:
         """Return the batch indices of a shard's samples. They are ascending, because the batch may be sorted by sequence length."""
         if self.chance.shuffle is None or len(rows) == self.size:
             return rows
@@ -132,13 +138,13 @@ class Shards:
 
     def slice_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
         """Return a shard's slice of a full-batch tensor."""
-        return slice_samples(whole, dim, self.numbers_of(rows), self.size)
+        return slice_samples(whole, dim, self.sample_indices(rows), self.size)
 
     def in_batch_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
         """Restore the batch order of concatenated shard outputs."""
         if self.chance.shuffle is None or len(pieces) < 2 or dim < 0:
             return joined
-        numbers = torch.cat([torch.as_tensor(self.numbers_of(rows), device="cpu") for rows in pieces])
+        numbers = torch.cat([torch.as_tensor(self.sample_indices(rows), device="cpu") for rows in pieces])
         return slice_samples(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
 
     @property
@@ -154,16 +160,16 @@ class Shards:
         """Compute a shard during the script's forward pass, and keep it for the backward pass.
 
         Raises:
-            Contradicted: If the shard raises an error, has side effects or returns unexpected outputs.
+            NotShardable: If the shard raises an error, has side effects or returns unexpected outputs.
         """
         try:
             shard = self._run(rows, None, self.watch)
-        except (Contradicted, torch.OutOfMemoryError):
+        except (NotShardable, torch.OutOfMemoryError):
             self.watch.undo_shard()
             raise
         except Exception as error:  # if this is a bug in the script, the replicated pass raises it again
             self.watch.undo_shard()
-            raise Contradicted(raising(error)) from None
+            raise NotShardable(raising(error)) from None
         self.kept[rows] = shard
         return shard
 
@@ -185,7 +191,7 @@ class Shards:
         if any(now != before and each not in self.old_weights for each, now, before in versions):
             raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
         # The script may have called `eval` or `requires_grad_` since then.
-        now = Watch(self.layers, self.statistics)
+        now = StateWatcher(self.layers, self.statistics)
         pairs = zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self.watch.restore(only_modules=True)
@@ -193,30 +199,30 @@ class Shards:
         try:
             _toggle_requires_grad(toggled)
             _set_data(self.old_weights)
-            with self._profiler.computing_again(len(rows)):
+            with self._profiler.recomputing(len(rows)):
                 return self._run(rows, aliases, None)
         finally:
             _set_data(current_weights)
             _toggle_requires_grad(toggled)
             now.restore(only_modules=True)
 
-    def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
+    def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: StateWatcher | None) -> Shard:
         """Run the module on one shard, and restore its running statistics. With `watch`, also verify its outputs and side effects."""
         before = [each.clone() for each in self.statistics]
         seed = number_of(self.chance.seed, rows.start)
         try:
             # The backward pass of a tensor subclass turns `__torch_function__` off, but the call had it on.
-            with self._precision.restored(), own_random(self.device, seed), with_torch_function():
+            with self._precision.restored(), seeded_rng(self.device, seed), with_torch_function():
                 leaves = list(self._arguments.leaves)
                 for place, alias in zip(self._differentiable_indices, aliases or (), strict=False):
                     leaves[place] = alias
                 if len(rows) != self.size:
-                    leaves = cut_rows(leaves, self._spec.cuts, self.numbers_of(rows))
+                    leaves = slice_arguments(leaves, self._spec.cuts, self.sample_indices(rows))
                 if aliases is None:
                     for place in self._differentiable_indices:
                         leaves[place] = leaves[place].detach().requires_grad_()
                 arguments = self._arguments.build(leaves)
-                given = take_apart(arguments)
+                given = flatten_tree(arguments)
                 first = next_node_number()
                 result = self._call(arguments, aliases)
                 num_nodes = next_node_number() - first
@@ -225,19 +231,21 @@ class Shards:
             for statistic, old in zip(self.statistics, before, strict=True):
                 statistic.data.copy_(old)
         try:
-            tree = take_apart(result, objects=True)
-            form = Form.of(tree, given)
-        except Opaque:
-            raise Contradicted(RESULTS) from None
+            tree = flatten_tree(result, objects=True)
+            form = OutputStructure.of(tree, given)
+        except OpaqueValue:
+            raise NotShardable(RESULTS) from None
         if watch is not None:
             if watch.has_changed():
-                raise Contradicted(KEEPS)
-            has_side_effect = not is_filled(arguments, result) if self._spec.fills else has_changed(given, arguments)
+                raise NotShardable(HAS_SIDE_EFFECTS)
+            has_side_effect = (
+                not returns_input_dict(arguments, result) if self._spec.fills else has_changed(given, arguments)
+            )
             if has_side_effect:
-                raise Contradicted(KEEPS)
+                raise NotShardable(HAS_SIDE_EFFECTS)
             has_same_structure = self._spec.form is not None and form.matches(self._spec.form)
-            if not has_same_structure or twins_of(tensors_of(tree)) != self._spec.twins:
-                raise Contradicted(RESULTS)
+            if not has_same_structure or duplicate_outputs(tensors_of(tree)) != self._spec.output_aliases:
+                raise NotShardable(RESULTS)
         shard = Shard(rows, [leaves[place] for place in self._differentiable_indices], tensors_of(tree), after)
         shard.keeps_all = aliases is not None
         shard.num_nodes = num_nodes

@@ -1,7 +1,7 @@
 """Distributes the micro-batches of a Hugging Face `Trainer` step among the peers.
 
 With gradient accumulation, this gives a speedup even at batch size 1. The patched `training_step` only collects the micro-batches.
-After the last one, the step runs as one `Work` whose samples are the micro-batches. Every peer loads all of them, so `Trainer`
+After the last one, the step runs as one `ShardableCall` whose samples are the micro-batches. Every peer loads all of them, so `Trainer`
 counts their tokens as it does on a single machine.
 """
 
@@ -16,17 +16,17 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Entry, split
-from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, size_of
-from grapevine.script.shared_calls.exchanges import Exchanges
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import HOOKS, KEEPS, Contradicted, Recipe
+from grapevine.protocols.shared_calls.messages import LogEntry, split
+from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, size_of
+from grapevine.script.shared_calls.checks.watch import StateWatcher
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, HOOKS, NotShardable, ShardingSpec
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
-from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, captured
-from grapevine.script.shared_calls.tensors.call_context import has_hooks, own_random
+from grapevine.script.shared_calls.reduction.gradients import BackwardPass, PendingGradients, captured
+from grapevine.script.shared_calls.tensors.call_context import has_hooks, seeded_rng
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.packing import describe, on_host, pack, unpack
-from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import synchronize
 
@@ -49,7 +49,7 @@ def tensors_in(batch: Any) -> list[Tensor]:
     ]
 
 
-def is_worth_dealing(trainer: Any) -> bool:
+def should_distribute_micro_batches(trainer: Any) -> bool:
     """Return whether to distribute entire micro-batches, rather than shard each of them."""
     count = trainer.args.gradient_accumulation_steps
     return bool(count >= 2 and count >= min(trainer.args.per_device_train_batch_size, MANY_MICRO_BATCHES))
@@ -73,13 +73,13 @@ def _is_metric(value: Any) -> bool:
     return type(value) in (int, float)
 
 
-class TrainerStep(Work):
+class TrainerStep(ShardableCall):
     """The forward and backward passes of one `Trainer` step, sharded by micro-batch.
 
     Args:
-        exchanges: The interface to the other peers.
+        communicator: The interface to the other peers.
         pending: The gradients that await the next all-reduce.
-        kind: The call signature of this trainer's steps.
+        signature: The call signature of this trainer's steps.
         trainer: The `Trainer`.
         step: Its original `training_step`.
         batches: The arguments of `training_step` for each micro-batch.
@@ -87,16 +87,16 @@ class TrainerStep(Work):
 
     def __init__(
         self,
-        exchanges: Exchanges,
+        communicator: Communicator,
         pending: PendingGradients,
-        kind: Kind,
+        signature: CallSignature,
         trainer: Any,
         step: Callable[..., Tensor],
         batches: Sequence[tuple[Any, ...]],
     ) -> None:
         self._inputs = [each for batch in batches for each in tensors_in(batch[1])]
-        name = f"{kind.number} {number_of([tuple(each.shape) for each in self._inputs])}"
-        super().__init__(exchanges, kind, name, len(batches), max(size_of(self._inputs), 1), is_training=True)
+        name = f"{signature.number} {number_of([tuple(each.shape) for each in self._inputs])}"
+        super().__init__(communicator, signature, name, len(batches), max(size_of(self._inputs), 1), is_training=True)
         self._pending = pending
         self._trainer = trainer
         self._step = step
@@ -110,27 +110,27 @@ class TrainerStep(Work):
             if any(word in name for word in METRIC_WORDS) and _is_metric(value)
         ]
         self._own: dict[range, Gradients] = {}
-        self._is_check_due = kind.costs.num_calls >= kind.due
+        self._is_check_due = signature.costs.num_calls >= signature.due
         self._model.train()
 
     def _fingerprint(self) -> Fingerprint:
-        return fingerprint(self.exchanges.settings, self._parameters, self._inputs)
+        return fingerprint(self.communicator.settings, self._parameters, self._inputs)
 
     def wait_for_device(self) -> None:
         synchronize(self._parameters[0].device)
 
     @property
     def is_pure(self) -> bool:
-        return self.kind.recipe is not None and not self.kind.recipe.obstacle
+        return self.signature.sharding_spec is not None and not self.signature.sharding_spec.obstacle
 
     @property
-    def has_parts(self) -> bool:
+    def can_shard_submodules(self) -> bool:
         # The forward passes inside need no check if the first steps show that micro-batches can be distributed.
-        return not self.is_pure and self.kind.costs.num_calls > CHECKED_STEPS
+        return not self.is_pure and self.signature.costs.num_calls > CHECKED_STEPS
 
-    def _watch(self) -> Watch:
+    def _watch(self) -> StateWatcher:
         """Take a snapshot of the model and the trainer, except for the trainer's metrics."""
-        return Watch(list(self._model.modules()), objects=[self._trainer], ignored=self._metric_names)
+        return StateWatcher(list(self._model.modules()), objects=[self._trainer], ignored=self._metric_names)
 
     def _run(self, number: int) -> Tensor:
         """Run one micro-batch, and return its loss."""
@@ -150,9 +150,9 @@ class TrainerStep(Work):
             or not all(torch.equal(*pair) for pair in buffers)
         )
         if has_hooks(list(self._model.modules()), self._parameters):
-            self.kind.learn(Recipe(HOOKS))
+            self.signature.learn(ShardingSpec(HOOKS))
         else:
-            self.kind.learn(Recipe(KEEPS if has_side_effects else ""))
+            self.signature.learn(ShardingSpec(HAS_SIDE_EFFECTS if has_side_effects else ""))
         return loss
 
     def _has_plain_metrics(self) -> bool:
@@ -166,7 +166,7 @@ class TrainerStep(Work):
             before = copy.deepcopy(
                 dict(_flatten_metrics({name: getattr(self._trainer, name) for name in self._metric_names}))
             )
-            with own_random(self._parameters[0].device, number_of(torch.initial_seed(), self.position, number)):
+            with seeded_rng(self._parameters[0].device, number_of(torch.initial_seed(), self.position, number)):
                 losses.append(self._run(number))
             if self._has_plain_metrics():
                 changes += _changes(
@@ -198,11 +198,11 @@ class TrainerStep(Work):
             has_side_effects = watch.has_changed(may_renew=True) or not self._has_plain_metrics()
         if has_side_effects:
             watch.undo_shard()
-            raise Contradicted(KEEPS)
+            raise NotShardable(HAS_SIDE_EFFECTS)
         (packed,) = on_host([describe(loss, travels=True)])
         return pack([packed], changes), packed.value is not None and not packed.value.isnan()
 
-    def take(self, entry: Entry) -> Any:
+    def take(self, entry: LogEntry) -> Any:
         """Apply the metric changes of all shards, queue the gradients for the all-reduce, and return the total loss or `MISSING`."""
         try:
             unpacked = [unpack(each) for each in split(entry.data)]
@@ -224,12 +224,12 @@ class TrainerStep(Work):
                     gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
 
         if sources:
-            if self.exchanges.is_exact:
-                add(self.exchanges.slot, self._pending.own)
+            if self.communicator.is_exact:
+                add(self.communicator.slot, self._pending.own)
             counts = {
                 peer: sum(len(rows) for rows in sources if sources[rows] == peer) for peer in sorted(sources.values())
             }
-            self._pending.add(Backward(self.kind, self._trained, counts, (), 0, add))
+            self._pending.add(BackwardPass(self.signature, self._trained, counts, (), 0, add))
         else:
             self._pending.add_zeros(self._trained)
         return sum(losses[1:], losses[0]).to(self._trainer.args.device)

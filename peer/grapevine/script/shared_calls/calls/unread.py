@@ -12,18 +12,18 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
-from grapevine.script.shared_calls.calls.divided import DividedCall
+from grapevine.script.shared_calls.calls.sharded_call import ShardedCall
 
 
 class UnreadCalls:
     """Tracks the sharded forward passes whose lazy outputs the script still holds. Usually it drops them at the next forward pass."""
 
     def __init__(self) -> None:
-        self._new: list[weakref.ref[DividedCall]] = []
-        self._old: list[weakref.ref[DividedCall]] = []
+        self._new: list[weakref.ref[ShardedCall]] = []
+        self._old: list[weakref.ref[ShardedCall]] = []
         self._has_stepped = False
 
-    def add(self, call: DividedCall) -> None:
+    def add(self, call: ShardedCall) -> None:
         self._new = [*(each for each in self._new if each() not in (None, call)), weakref.ref(call)]
 
     def before_training_call(self) -> None:
@@ -48,7 +48,7 @@ class UnreadCalls:
         ]
         wanted = set(changing) if calls else set()
         copies: dict[Tensor, Tensor] = {}
-        with suppress(torch.OutOfMemoryError):  # `Shards.compute` raises an error if it needs them
+        with suppress(torch.OutOfMemoryError):  # `ShardReport.compute` raises an error if it needs them
             for shards in (call.shards for call in calls):
                 for each in wanted.intersection(shards.parameters).difference(shards.old_weights):
                     if each not in copies:
@@ -56,7 +56,7 @@ class UnreadCalls:
                     shards.old_weights[each] = copies[each]
 
 
-def _alive(calls: list[weakref.ref[DividedCall]]) -> list[DividedCall]:
+def _alive(calls: list[weakref.ref[ShardedCall]]) -> list[ShardedCall]:
     return [call for each in calls if (call := each()) is not None]
 
 

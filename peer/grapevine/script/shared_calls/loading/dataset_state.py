@@ -34,7 +34,7 @@ _METHODS: Final = ("__getitem__", "__getitems__", "__iter__", "__call__", "forwa
 _MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
 
 
-class Snapshot(NamedTuple):
+class DatasetSnapshot(NamedTuple):
     """The state of each generator, and the value of each number or length, by their paths."""
 
     generators: dict[str, Any]
@@ -65,12 +65,12 @@ class DatasetState:
                 else:
                     queue.append((path, value))
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> DatasetSnapshot:
         """Return the current state of all generators and counters."""
         generators = {path: _get_state(generator) for path, generator in self._generators.items()}
-        return Snapshot(generators, {path: _count(*place) for path, place in self._counters.items()})
+        return DatasetSnapshot(generators, {path: _count(*place) for path, place in self._counters.items()})
 
-    def changes_since(self, before: Snapshot) -> tuple[dict[str, Any], str]:
+    def changes_since(self, before: DatasetSnapshot) -> tuple[dict[str, Any], str]:
         """Return the new states of the generators that were used, and the path of a counter that has changed, if there is one."""
         after = self.snapshot()
         changes = {path: state for path, state in after.generators.items() if state != before.generators[path]}

@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.loading.dataset_state import STREAM
-from grapevine.script.shared_calls.loading.fetching import Loaded, Request, load, state_of
-from grapevine.script.shared_calls.loading.host_batches import HostBatches, Ticket
+from grapevine.script.shared_calls.loading.fetching import BatchRequest, LoadedBatch, load, state_of
+from grapevine.script.shared_calls.loading.host_batches import BatchId, HostBatches
 from grapevine.script.shared_calls.loading.outline import decode
-from grapevine.script.shared_calls.loading.skipping import LoaderHistory, Skipping
+from grapevine.script.shared_calls.loading.skipping import BatchSkipper, LoaderHistory
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.loader_internals import fed_iterator
 from grapevine.system.torch_internals import GET_ITERATOR
@@ -35,15 +35,15 @@ WAIT_SECONDS: Final = 5.0
 WAIT_FACTOR: Final = 4.0
 
 
-class Loaders:
+class LoaderHooks:
     """Patches DataLoader so that each of its iterators gets its batches through a `BatchFeed`.
 
     Args:
-        skipping: Returns the `Skipping`, or None while the script is not being logged, such as before the first step.
+        skipping: Returns the `BatchSkipper`, or None while the script is not being logged, such as before the first step.
         host: The connection to the other peers on this host, if there are any.
     """
 
-    def __init__(self, skipping: Callable[[], Skipping | None], host: HostBatches | None) -> None:
+    def __init__(self, skipping: Callable[[], BatchSkipper | None], host: HostBatches | None) -> None:
         self._skipping = skipping
         self._host = host
         self._histories: dict[str, LoaderHistory] = {}
@@ -102,8 +102,8 @@ class _Task:
     key: int
     worker: int
     send: Callable[[tuple[int, Any]], object] | None
-    ticket: Ticket | None
-    logged: Loaded | None = None
+    ticket: BatchId | None
+    logged: LoadedBatch | None = None
     is_looked_up: bool = False
 
 
@@ -120,7 +120,7 @@ class BatchFeed:
         self,
         loader: DataLoader[Any],
         history: LoaderHistory,
-        skipping: Callable[[], Skipping | None],
+        skipping: Callable[[], BatchSkipper | None],
         host: HostBatches | None,
     ) -> None:
         self._history = history
@@ -132,7 +132,7 @@ class BatchFeed:
         self._base_seed = 0
         self._num_fetched = 0
         self._last_seconds = 0.0
-        self._last_ticket: Ticket | None = None
+        self._last_ticket: BatchId | None = None
 
     def _key(self, number: int, indices: Any) -> int:
         return number_of(self._history.name, number, _plain(indices))
@@ -143,7 +143,7 @@ class BatchFeed:
         began = time.monotonic()
         yield
         if (skipping := self._skipping()) is not None:
-            skipping.exchanges.gain.add("loader", time.monotonic() - began)
+            skipping.communicator.profiler.add("loader", time.monotonic() - began)
 
     # without workers
 
@@ -153,7 +153,7 @@ class BatchFeed:
         skipping = self._skipping()
         self._num_fetched += 1
         if skipping is None or not (history.is_slow or skipping.is_behind):
-            loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), is_described=False))
+            loaded = load(fetcher, BatchRequest(indices, self._missed.pop(0, {}), is_described=False))
             history.add(loaded.seconds)
             return pin(loaded.batch)
         key = self._key(self._num_fetched - 1, indices)
@@ -165,18 +165,18 @@ class BatchFeed:
             if STREAM in changes:
                 self._missed[0] = {STREAM: changes[STREAM]}
             return batch
-        position = skipping.exchanges.position
+        position = skipping.communicator.position
         is_described = logged is not None or (history.is_slow and skipping.has_log)
         try:
-            loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), is_described))
+            loaded = load(fetcher, BatchRequest(indices, self._missed.pop(0, {}), is_described))
         except StopIteration:
             if logged is not None:
-                skipping.see_difference(history)
+                skipping.handle_mismatch(history)
             raise
-        if skipping.exchanges.position != position:
-            loaded = Loaded(loaded.batch, loaded.seconds, obstacle="loading a batch runs a model")
+        if skipping.communicator.position != position:
+            loaded = LoadedBatch(loaded.batch, loaded.seconds, obstacle="loading a batch runs a model")
         history.add(loaded.seconds)
-        skipping.see_loaded(history, key, loaded, logged)
+        skipping.record_loaded(history, key, loaded, logged)
         return pin(loaded.batch)
 
     # with workers
@@ -210,7 +210,7 @@ class BatchFeed:
             self._cancel(task, skipped[1])
             return _Skipped(skipped[0])
         if self._host is not None and self._host.is_receiver and task.ticket is not None:
-            loaded: Loaded | None = self._host.take(task.ticket, WAIT_SECONDS + WAIT_FACTOR * self._last_seconds)
+            loaded: LoadedBatch | None = self._host.take(task.ticket, WAIT_SECONDS + WAIT_FACTOR * self._last_seconds)
             if loaded is not None:
                 self._cancel(task, decode(loaded.changes))
                 return loaded._replace(batch=pin(loaded.batch))
@@ -218,7 +218,7 @@ class BatchFeed:
         self._send_all()
         return None
 
-    def deliver(self, number: int, result: Loaded | _Skipped) -> Any:
+    def deliver(self, number: int, result: LoadedBatch | _Skipped) -> Any:
         """Return the batch for the script. A real batch is also logged, and determines the expected source of the next ones."""
         task = self._tasks.pop(number)
         history = self._history
@@ -228,12 +228,12 @@ class BatchFeed:
             self._host.consume(task.ticket)
             is_published = any(map(self._host.was_published, (task.ticket, self._last_ticket or task.ticket)))
             self._last_ticket = task.ticket
-        if isinstance(result, Loaded):
+        if isinstance(result, LoadedBatch):
             self._last_seconds = result.seconds
             history.add(result.seconds)
             history.is_substituted = is_published
             if (skipping := self._look_up(task)) is not None:
-                skipping.see_loaded(history, task.key, result, task.logged)
+                skipping.record_loaded(history, task.key, result, task.logged)
                 if task.logged is not None and skipping.would_skip(history):
                     history.is_substituted = True
         return result.batch
@@ -244,10 +244,10 @@ class BatchFeed:
             task = self._tasks.pop(earlier)
             skipping = None if task.logged is None else self._skipping()
             if skipping is not None:
-                skipping.see_difference(self._history)
+                skipping.handle_mismatch(self._history)
 
-    def _look_up(self, task: _Task) -> Skipping | None:
-        """Look up a task's batch in the log, at most once. Return the `Skipping`, or None if the script is not being logged."""
+    def _look_up(self, task: _Task) -> BatchSkipper | None:
+        """Look up a task's batch in the log, at most once. Return the `BatchSkipper`, or None if the script is not being logged."""
         skipping = self._skipping()
         if skipping is not None and not task.is_looked_up:
             task.logged = skipping.find(self._history, task.key)
@@ -271,10 +271,10 @@ class BatchFeed:
         if self._host is not None and task.ticket is not None:
             destination = self._host.destination(task.ticket, self._num_prefetched)
         is_described = destination is not None or self._needs_description(self._skipping())
-        task.send((number, Request(task.indices, self._missed.pop(task.worker, {}), is_described, destination)))
+        task.send((number, BatchRequest(task.indices, self._missed.pop(task.worker, {}), is_described, destination)))
         task.send = None
 
-    def _needs_description(self, skipping: Skipping | None) -> bool:
+    def _needs_description(self, skipping: BatchSkipper | None) -> bool:
         """Return whether a batch may be logged, or compared with the log."""
         history = self._history
         may_be_slow = history.is_slow or history.num_slow > 0 or not history.seconds

@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from grapevine.script.shared_calls.loading.dataset_state import STREAM, DatasetState
-from grapevine.script.shared_calls.loading.host_batches import Destination, publish
-from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, Outline, Unsupported
+from grapevine.script.shared_calls.loading.host_batches import BatchDestination, publish
+from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, BatchOutline, UnsupportedValue
 from grapevine.system.torch_internals import MapFetcher, StreamFetcher
 
 _states: WeakKeyDictionary[Any, DatasetState] = WeakKeyDictionary()
 
 
-class Loaded(NamedTuple):
+class LoadedBatch(NamedTuple):
     """A batch and its description.
 
     Attributes:
@@ -36,7 +36,7 @@ class Loaded(NamedTuple):
     obstacle: str = ""
 
 
-class Request(NamedTuple):
+class BatchRequest(NamedTuple):
     """The request for a batch, which a worker gets instead of the bare indices.
 
     Attributes:
@@ -48,26 +48,26 @@ class Request(NamedTuple):
     indices: Any
     changes: Mapping[str, Any]
     is_described: bool
-    destination: Destination | None = None
+    destination: BatchDestination | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _receive_request, tuple(self)
 
 
-def _receive_request(*fields: Any) -> Request:
+def _receive_request(*fields: Any) -> BatchRequest:
     """Unpickle a request, and patch the worker's fetchers. This works with every start method and needs no `worker_init_fn`."""
     for fetcher_class in (MapFetcher, StreamFetcher):
         _accept_requests(fetcher_class)
-    return Request(*fields)
+    return BatchRequest(*fields)
 
 
 @cache
 def _accept_requests(fetcher_class: Any) -> None:
-    """Patch a fetcher class, once, so that it accepts a `Request` in place of indices."""
+    """Patch a fetcher class, once, so that it accepts a `BatchRequest` in place of indices."""
     original = fetcher_class.fetch
 
     def fetch(fetcher: Any, indices: Any) -> Any:
-        return load(fetcher, indices) if isinstance(indices, Request) else original(fetcher, indices)
+        return load(fetcher, indices) if isinstance(indices, BatchRequest) else original(fetcher, indices)
 
     fetcher_class.fetch = fetch
 
@@ -79,24 +79,24 @@ def state_of(fetcher: Any) -> DatasetState:
     return _states[fetcher]
 
 
-def load(fetcher: Any, request: Request) -> Loaded:
+def load(fetcher: Any, request: BatchRequest) -> LoadedBatch:
     """Load a batch. Raises the exceptions of the dataset."""
     if not (request.is_described or request.changes):
         began = time.monotonic()
-        return Loaded(fetcher.fetch(request.indices), time.monotonic() - began)
+        return LoadedBatch(fetcher.fetch(request.indices), time.monotonic() - began)
     state = state_of(fetcher)
     with _continued_stream(fetcher, request.changes.get(STREAM)):
         state.restore(request.changes)
         before = state.snapshot()
         began = time.monotonic()
-        loaded = Loaded(fetcher.fetch(request.indices), time.monotonic() - began)
+        loaded = LoadedBatch(fetcher.fetch(request.indices), time.monotonic() - began)
     loaded = _describe(fetcher, loaded, *state.changes_since(before))
     if request.destination is not None and loaded.changes:
         publish(loaded, request.destination)
     return loaded
 
 
-def _describe(fetcher: Any, loaded: Loaded, changes: dict[str, Any], counter: str) -> Loaded:
+def _describe(fetcher: Any, loaded: LoadedBatch, changes: dict[str, Any], counter: str) -> LoadedBatch:
     """Add what another peer needs to skip the batch (state changes, outline and checksum), or the reason why it can't."""
     if isinstance(fetcher, StreamFetcher):
         if not (hasattr(fetcher.dataset, "state_dict") and hasattr(fetcher.dataset, "load_state_dict")):
@@ -110,10 +110,10 @@ def _describe(fetcher: Any, loaded: Loaded, changes: dict[str, Any], counter: st
     elif counter:
         return loaded._replace(obstacle=f"loading a batch changes {counter}")
     try:
-        loaded = loaded._replace(changes=Outline(changes).encode())
-        outline = Outline(loaded.batch)
+        loaded = loaded._replace(changes=BatchOutline(changes).encode())
+        outline = BatchOutline(loaded.batch)
         return loaded._replace(outline=outline.encode(VALUE_BYTES), checksum=outline.checksum())
-    except Unsupported as error:
+    except UnsupportedValue as error:
         return loaded._replace(obstacle=f"its {'batches contain' if loaded.changes else 'state contains'} {error}")
 
 

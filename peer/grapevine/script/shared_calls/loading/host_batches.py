@@ -43,7 +43,7 @@ _open: Final = os.open
 
 
 @dataclass(frozen=True)
-class Ticket:
+class BatchId:
     """Identifies a batch among the processes of a host.
 
     Attributes:
@@ -55,7 +55,7 @@ class Ticket:
     key: int
 
 
-class Destination(NamedTuple):
+class BatchDestination(NamedTuple):
     """Where a worker sends a batch.
 
     Attributes:
@@ -63,7 +63,7 @@ class Destination(NamedTuple):
         reserve: For how many such batches shared memory must keep room, so that each process can still use its own workers.
     """
 
-    ticket: Ticket
+    ticket: BatchId
     sockets: list[str]
     reserve: int
 
@@ -86,9 +86,9 @@ class HostBatches:
             self._shared_status = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
         self._num_requested = 0
         self._num_consumed = 0
-        self._pending: WeakValueDictionary[int, Ticket] = WeakValueDictionary()
-        self._arrived: dict[Ticket, mmap.mmap] = {}
-        self._recent: deque[Ticket] = deque(maxlen=MAX_BATCHES)  # also those that came too late
+        self._pending: WeakValueDictionary[int, BatchId] = WeakValueDictionary()
+        self._arrived: dict[BatchId, mmap.mmap] = {}
+        self._recent: deque[BatchId] = deque(maxlen=MAX_BATCHES)  # also those that came too late
         self._changed = threading.Condition()
         self._socket: socket.socket | None = None
 
@@ -118,21 +118,21 @@ class HostBatches:
             self._socket = None
             self._arrived.clear()
 
-    def request(self, key: int) -> Ticket:
+    def request(self, key: int) -> BatchId:
         """Register a batch whose indices the sampler has drawn. It is expected as long as the caller keeps the ticket."""
         self._num_requested += 1
-        ticket = Ticket(self._num_requested, key)
+        ticket = BatchId(self._num_requested, key)
         self._pending[self._num_requested] = ticket
         return ticket
 
-    def destination(self, ticket: Ticket, num_prefetched: int) -> Destination | None:
+    def destination(self, ticket: BatchId, num_prefetched: int) -> BatchDestination | None:
         """Return where a worker should publish a batch, or None if this process is a receiver or no receiver has room."""
         sockets = [path for number, path in enumerate(self._paths) if number and not self._shared_status[number]]
         if self.is_receiver or not sockets:
             return None
-        return Destination(ticket, sockets, (num_prefetched + 2) * len(self._paths))
+        return BatchDestination(ticket, sockets, (num_prefetched + 2) * len(self._paths))
 
-    def take(self, ticket: Ticket, seconds: float) -> Any:
+    def take(self, ticket: BatchId, seconds: float) -> Any:
         """Return a published value. Return None if it does not arrive in time, or if the first process has passed it."""
         deadline = time.monotonic() + seconds
         with self._changed:
@@ -147,12 +147,12 @@ class HostBatches:
                 self._changed.wait(POLL_SECONDS)
         return _Reader(memory).load()
 
-    def was_published(self, ticket: Ticket) -> bool:
+    def was_published(self, ticket: BatchId) -> bool:
         """Return whether this batch arrived recently, even if it came too late to be used."""
         with self._changed:
             return ticket in self._recent
 
-    def consume(self, ticket: Ticket) -> None:
+    def consume(self, ticket: BatchId) -> None:
         """Record that the script has got a batch from any source, and free those that it will never need."""
         self._num_consumed += 1
         self._pending.pop(ticket.serial, None)
@@ -185,7 +185,7 @@ class HostBatches:
             while True:
                 text, descriptors, _, _ = socket.recv_fds(self._socket, 64, 1)
                 for descriptor in descriptors:
-                    ticket = Ticket(*map(int, text.split()))
+                    ticket = BatchId(*map(int, text.split()))
                     try:
                         self._arrived[ticket] = mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY)
                     finally:
@@ -195,7 +195,7 @@ class HostBatches:
         self._shared_status[self._number] = is_large and len(self._arrived) > len(self._pending) + SPARE_BATCHES
 
 
-def publish(value: object, destination: Destination) -> None:
+def publish(value: object, destination: BatchDestination) -> None:
     """Send a value to the other processes, unless it can't be pickled or shared memory is too small."""
     with suppress(Exception), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         writer = _Writer(value)

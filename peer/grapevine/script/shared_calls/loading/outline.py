@@ -30,12 +30,12 @@ _SEQUENCES: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "Size": torch
 _MAPPINGS: Final[dict[str, Any]] = {"dict": dict, "OrderedDict": OrderedDict}
 
 
-class Unsupported(ValueError):
+class UnsupportedValue(ValueError):
     """A value can't be serialized. The message names what it contains."""
 
 
-class Outline:
-    """The outline of a value. Raises Unsupported.
+class BatchOutline:
+    """The outline of a value. Raises UnsupportedValue.
 
     Attributes:
         classes: The named tuples and other Python classes that occur in the value, by name.
@@ -50,7 +50,7 @@ class Outline:
         self._text = json.dumps(self._describe(value, 0), separators=(",", ":")).encode()
 
     def encode(self, value_bytes: float = math.inf) -> bytes:
-        """Serialize the outline with the values of the smallest tensors. Raises Unsupported."""
+        """Serialize the outline with the values of the smallest tensors. Raises UnsupportedValue."""
         values = [b""] * len(self._tensors)
         for number, tensor in sorted(enumerate(self._tensors), key=lambda pair: pair[1].nbytes):
             value_bytes -= tensor.nbytes
@@ -58,7 +58,7 @@ class Outline:
                 values[number] = _bytes_of(tensor).tobytes()
         data = join([self._text, join(values), *self._blobs])
         if len(data) > MAX_BYTES:
-            raise Unsupported(_TOO_LARGE)
+            raise UnsupportedValue(_TOO_LARGE)
         return data
 
     def checksum(self) -> int:
@@ -81,13 +81,13 @@ class Outline:
         else:
             self._bytes_left -= 8
         if self._bytes_left < 0:
-            raise Unsupported(_TOO_LARGE)
+            raise UnsupportedValue(_TOO_LARGE)
         if value is None or kind in (bool, int, float, str):
             # The folder of a dataset can differ between hosts.
             self._checksum = crc32(ascii(value).rpartition("/")[2].encode(), self._checksum)
             return value
         if depth > MAX_DEPTH:
-            raise Unsupported("deeply nested objects")
+            raise UnsupportedValue("deeply nested objects")
         if is_plain_tensor(value):
             self._tensors.append(value)
             return ["tensor", len(self._tensors) - 1, str(value.dtype).removeprefix("torch."), value.shape]
@@ -107,7 +107,9 @@ class Outline:
             attributes = object.__getstate__(value)
             if type(attributes) is dict:
                 return ["object", kind.__qualname__, self._describe(attributes, depth + 1)]
-        raise Unsupported("tensors that are not dense CPU tensors" if kind is Tensor else f"{kind.__name__} objects")
+        raise UnsupportedValue(
+            "tensors that are not dense CPU tensors" if kind is Tensor else f"{kind.__name__} objects"
+        )
 
     def _add_blob(self, data: bytes) -> int:
         self._blobs.append(data)

@@ -44,23 +44,23 @@ _SELECTING: Final = frozenset({"nonzero", "argwhere", "masked_select", "unique",
 _LOGGED_READS: Final = frozenset({*METHODS, *FUNCTIONS})
 
 
-class Origin(Protocol):
+class PlaceholderOrigin(Protocol):
     """The skipped batches from which a placeholder was computed."""
 
-    def combined(self, other: Any) -> Origin:
+    def combined(self, other: Any) -> PlaceholderOrigin:
         """Return the origin of a tensor that was computed from both."""
 
-    def see_use(self) -> bool:
+    def record_use(self) -> bool:
         """Record a use of the values, and return whether it comes from the script's own code. Raises if the fast-forward has ended."""
 
     def reject(self, reason: str) -> NoReturn:
         """End the script, because it needs the real batch."""
 
 
-class Placeholder(Tensor):
+class PlaceholderTensor(Tensor):
     """A tensor whose values are wrong because its batch was not loaded."""
 
-    skipped_batch: Origin
+    skipped_batch: PlaceholderOrigin
 
     @classmethod
     def __torch_function__(
@@ -69,7 +69,7 @@ class Placeholder(Tensor):
         """Run an operation and mark its outputs as placeholders. Reject it if the wrong values could outlive the fast-forward."""
         name = getattr(function, "__name__", "")
         inputs = tensors_in((args, kwargs))
-        placeholders = [each for each in inputs if type(each) is Placeholder]
+        placeholders = [each for each in inputs if type(each) is PlaceholderTensor]
         if name in ("__reduce_ex__", "__deepcopy__"):  # these would also copy the origin
             placeholders[0].skipped_batch.reject("the script pickles or deep-copies its batches")
         with as_tensors(placeholders):
@@ -77,12 +77,12 @@ class Placeholder(Tensor):
         results = tensors_in(result)
         if name in _INDEPENDENT or (name in ("__get__", "type") and not results):
             return result
-        if name in _CONVERSIONS and type(inputs[0]) is not Placeholder:
+        if name in _CONVERSIONS and type(inputs[0]) is not PlaceholderTensor:
             return result
         origin = placeholders[0].skipped_batch
         for other in placeholders[1:]:
             origin = origin.combined(other.skipped_batch)
-        if not origin.see_use():
+        if not origin.record_use():
             return result
         if _has_data_dependent_shape(name, args):
             origin.reject("the script computes a shape from the values of its batches")
@@ -95,16 +95,16 @@ class Placeholder(Tensor):
         for each in results:
             if not each.dim():
                 continue
-            if type(each) is Placeholder or (type(each) is Tensor and not any(each is given for given in inputs)):
+            if type(each) is PlaceholderTensor or (type(each) is Tensor and not any(each is given for given in inputs)):
                 mark(each, origin)
             elif name != "broadcast_tensors" and not _is_small(each):
                 origin.reject("the script copies its batches into another large tensor")
         return result
 
 
-def mark(tensor: Any, origin: Origin) -> None:
+def mark(tensor: Any, origin: PlaceholderOrigin) -> None:
     """Turn a tensor into a placeholder."""
-    tensor.__class__ = Placeholder
+    tensor.__class__ = PlaceholderTensor
     tensor.skipped_batch = origin
 
 
@@ -117,7 +117,7 @@ def as_tensors(placeholders: Sequence[Any]) -> Iterator[None]:
         yield
     finally:
         for each in placeholders:
-            each.__class__ = Placeholder
+            each.__class__ = PlaceholderTensor
 
 
 @contextmanager
@@ -127,8 +127,8 @@ def tracked_constructors() -> Iterator[None]:
     def track(function: Method) -> Method:
         @wraps(function)
         def new(*args: Any, **kwargs: Any) -> Any:
-            if any(type(each) is Placeholder for each in (*args, *kwargs.values())):
-                return Placeholder.__torch_function__(function, (), args, kwargs)
+            if any(type(each) is PlaceholderTensor for each in (*args, *kwargs.values())):
+                return PlaceholderTensor.__torch_function__(function, (), args, kwargs)
             return function(*args, **kwargs)
 
         return new
@@ -155,7 +155,7 @@ def tensors_in(value: object) -> list[Tensor]:
 def _has_data_dependent_shape(name: str, args: Sequence[Any]) -> bool:
     """Return whether the output shape of an operation depends on the values of its inputs."""
     if name == "__getitem__":
-        return any(type(each) is Placeholder and each.dtype is torch.bool for each in tensors_in(args[1:]))
+        return any(type(each) is PlaceholderTensor and each.dtype is torch.bool for each in tensors_in(args[1:]))
     return name in _SELECTING or (name == "where" and len(args) == 1)
 
 

@@ -14,14 +14,14 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, join, split
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.exchanges import Exchanges
-from grapevine.script.shared_calls.loading.fetching import Loaded
-from grapevine.script.shared_calls.loading.outline import Outline, decode
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.loading.fetching import LoadedBatch
+from grapevine.script.shared_calls.loading.outline import BatchOutline, decode
 from grapevine.script.shared_calls.loading.placeholder import (
-    Placeholder,
+    PlaceholderTensor,
     as_tensors,
     mark,
     tensors_in,
@@ -93,11 +93,11 @@ class LoaderHistory:
             self.excess_seconds = max(self.excess_seconds + seconds - SLOW_SECONDS, 0.0)
 
 
-class Skipping:
+class BatchSkipper:
     """Writes descriptions of batches to the log, and builds placeholder batches from them during a fast-forward.
 
     Args:
-        exchanges: Gives access to the replicated log.
+        communicator: Gives access to the replicated log.
         request: The options of the run.
         destination: Returns the number of training forward passes at the end of the fast-forward, or None if that is not known yet.
         restart: Asks `grapevine run` to restart the script. None with `grapevine.join`, which neither logs nor skips batches.
@@ -106,21 +106,21 @@ class Skipping:
 
     def __init__(
         self,
-        exchanges: Exchanges,
+        communicator: Communicator,
         request: ClusterRequest,
         destination: Callable[[], int | None],
         restart: Callable[[Reload], object] | None,
         *,
         is_first: bool,
     ) -> None:
-        self.exchanges = exchanges
+        self.communicator = communicator
         self._request = request
         self._destination = destination
         self._restart = restart
         self._is_first = is_first
         self._records: list[bytes] = []  # since the last event
         self._bytes_left = MAX_ENTRY_BYTES
-        self._logged: dict[int, list[Loaded]] | None = None
+        self._logged: dict[int, list[LoadedBatch]] | None = None
         self._skipped_after: Position | None = None  # where a state was loaded before the last skip
         self._rejection: ClusterError | None = None
         self._has_started_late = False
@@ -133,7 +133,7 @@ class Skipping:
     @property
     def is_skipping(self) -> bool:
         """Whether the script is in a fast-forward that has skipped a batch."""
-        return not self.exchanges.is_exact and self._skipped_after == self.exchanges.status.loaded
+        return not self.communicator.is_exact and self._skipped_after == self.communicator.status.loaded
 
     @property
     def is_behind(self) -> bool:
@@ -146,28 +146,28 @@ class Skipping:
         """Log the batches since the last event."""
         if self._records:
             data = join([join([b"", join(self._records)])])  # the log never drops the first two parts of a result
-            self.exchanges.record(Entry(self.exchanges.batches_position, "batches", data=data))
+            self.communicator.record(LogEntry(self.communicator.batches_position, "batches", data=data))
         self._records = []
         self._bytes_left = MAX_ENTRY_BYTES
         self._logged = None
-        if self.exchanges.position[0] < 3 and self.is_behind:
+        if self.communicator.position[0] < 3 and self.is_behind:
             self._has_started_late = True
-        if self.exchanges.is_exact:
+        if self.communicator.is_exact:
             self._patches.close()
 
-    def find(self, history: LoaderHistory, key: int) -> Loaded | None:
+    def find(self, history: LoaderHistory, key: int) -> LoadedBatch | None:
         """Return the description of the next batch, if this script is far behind and the log has one."""
-        exchanges = self.exchanges
+        communicator = self.communicator
         if not self.is_behind or self._refusal(history):
             return None
         if self._logged is None:
-            if not exchanges.is_exact:
-                exchanges.lookup_reads()  # waits until the log reaches the next event
-            self._logged = _unpack(exchanges.link.entry(exchanges.batches_position))
+            if not communicator.is_exact:
+                communicator.lookup_reads()  # waits until the log reaches the next event
+            self._logged = _unpack(communicator.link.entry(communicator.batches_position))
         found = self._logged.get(key)
         return found.pop(0) if found else None
 
-    def see_loaded(self, history: LoaderHistory, key: int, loaded: Loaded, logged: Loaded | None) -> None:
+    def record_loaded(self, history: LoaderHistory, key: int, loaded: LoadedBatch, logged: LoadedBatch | None) -> None:
         """Log a real batch, and compare it with the log."""
         if history.is_slow and loaded.outline and self.has_log and self._bytes_left > 0:
             self._records.append(join([_HEADER.pack(key, loaded.checksum), loaded.changes, loaded.outline]))
@@ -177,14 +177,14 @@ class Skipping:
         elif not loaded.outline:
             self._explain(history, loaded.obstacle)
         elif loaded.checksum == logged.checksum:
-            history.classes = Outline(loaded.batch).classes
+            history.classes = BatchOutline(loaded.batch).classes
             history.num_unskipped = 0
             if history.num_skipped >= history.next_check:
                 history.next_check = max(CHECK_GROWTH * history.num_skipped, 2 * history.num_workers, 2)
         else:
-            self.see_difference(history)
+            self.handle_mismatch(history)
 
-    def see_difference(self, history: LoaderHistory) -> None:
+    def handle_mismatch(self, history: LoaderHistory) -> None:
         """Stop skipping a loader whose batch differs from the log. If batches were already skipped, the script must restart."""
         if history.num_skipped:
             self.reject(history, "its batches depend on state that Grapevine can't restore")
@@ -195,11 +195,11 @@ class Skipping:
 
     def _distance(self) -> int:
         """Return how many training forward passes this script is behind."""
-        view = self.exchanges.link.view
+        view = self.communicator.link.view
         end = self._destination()
         if end is None:
             end = view.head[0] if view.head else 0
-        return end - self.exchanges.position[0]
+        return end - self.communicator.position[0]
 
     def _refusal(self, history: LoaderHistory) -> str:
         """Return why this process must load the batches of a loader, or an empty string."""
@@ -212,8 +212,8 @@ class Skipping:
 
     def would_skip(self, history: LoaderHistory) -> bool:
         """Return whether the logged batches of a loader are skipped now, apart from the checks."""
-        view = self.exchanges.link.view
-        if history.classes is None or (self.exchanges.is_exact and not view.can_follow):
+        view = self.communicator.link.view
+        if history.classes is None or (self.communicator.is_exact and not view.can_follow):
             return False
         if not (self.is_skipping or self._can_restart()):
             return False
@@ -224,15 +224,17 @@ class Skipping:
     def _can_restart(self) -> bool:
         """Return whether a failure of skipping would only cost time."""
         if not self._is_first:  # it restarts only with the first process, which must therefore fast-forward too
-            return self._has_started_late and not self.exchanges.status.loaded
-        return self._request.checkpoint is not None or self.exchanges.link.view.num_machines > self._request.num_loops
+            return self._has_started_late and not self.communicator.status.loaded
+        return (
+            self._request.checkpoint is not None or self.communicator.link.view.num_machines > self._request.num_loops
+        )
 
-    def skip(self, history: LoaderHistory, logged: Loaded) -> tuple[Any, dict[str, Any]] | None:
+    def skip(self, history: LoaderHistory, logged: LoadedBatch) -> tuple[Any, dict[str, Any]] | None:
         """Return a placeholder batch and the changes that loading would make, or None if the batch must be loaded."""
-        exchanges = self.exchanges
+        communicator = self.communicator
         if history.num_skipped >= history.next_check or not self.would_skip(history):
             return None
-        origin = SkippedBatches(self, {history: exchanges.position[0]}, exchanges.status.loaded)
+        origin = SkippedBatches(self, {history: communicator.position[0]}, communicator.status.loaded)
         try:
             changes = dict(decode(logged.changes))
             batch = decode(logged.outline, history.classes or {}, partial(mark, origin=origin))
@@ -240,20 +242,20 @@ class Skipping:
             return None
         if not self.is_skipping:
             self._patches.enter_context(tracked_constructors())
-        exchanges.fall_behind()
-        exchanges.has_zeros = True
-        self._skipped_after = exchanges.status.loaded
+        communicator.start_fast_forward()
+        communicator.has_zeros = True
+        self._skipped_after = communicator.status.loaded
         history.num_skipped += 1
         # The state must be far enough ahead that the last batches before it are real ones.
         lead = history.margin + 3
-        if lead > exchanges.status.lead:
-            exchanges.status = exchanges.status._replace(lead=lead)
+        if lead > communicator.status.lead:
+            communicator.status = communicator.status._replace(lead=lead)
         return batch, changes
 
-    def placeholders_in(self, arguments: object) -> list[Placeholder]:
+    def placeholders_in(self, arguments: object) -> list[PlaceholderTensor]:
         if self._skipped_after is None:
             return []
-        return [each for each in tensors_in(arguments) if type(each) is Placeholder]
+        return [each for each in tensors_in(arguments) if type(each) is PlaceholderTensor]
 
     # when skipping fails
 
@@ -270,7 +272,7 @@ class Skipping:
             return self._rejection or error
         if not isinstance(error, ClusterError):
             reason = f"the script raised {type(error).__name__} with placeholder batches"
-        elif error.code == ExitCode.INCOMPLETE and error is self.exchanges.failure:
+        elif error.code == ExitCode.INCOMPLETE and error is self.communicator.failure:
             reason = "the script reads values that are not in the log"
         else:
             return error
@@ -286,7 +288,7 @@ class Skipping:
             else:
                 message += "; use --reload-data with this script"
             self._rejection = ClusterError(message, ExitCode.INCOMPLETE)
-        self.exchanges.failure = self._rejection
+        self.communicator.failure = self._rejection
         return self._rejection
 
     def _explain(self, history: LoaderHistory, reason: str) -> None:
@@ -295,7 +297,7 @@ class Skipping:
         if distance <= MIN_DISTANCE or not history.is_slow or history.is_explained or not reason:
             return
         history.num_unskipped += 1
-        seconds = distance * history.seconds / (self.exchanges.position[0] + 1)
+        seconds = distance * history.seconds / (self.communicator.position[0] + 1)
         if history.num_unskipped >= NUM_UNSKIPPED and seconds >= 1:
             history.is_explained = True
             duration = f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
@@ -312,7 +314,7 @@ class SkippedBatches(NamedTuple):
         loaded: Where the script had last loaded a state. This identifies the fast-forward.
     """
 
-    skipping: Skipping
+    skipping: BatchSkipper
     calls: dict[LoaderHistory, int]
     loaded: Position
 
@@ -321,37 +323,37 @@ class SkippedBatches(NamedTuple):
         older = {history: min(call, self.calls.get(history, call)) for history, call in other.calls.items()}
         return SkippedBatches(self.skipping, self.calls | older, min(self.loaded, other.loaded))
 
-    def see_use(self) -> bool:
+    def record_use(self) -> bool:
         """Record a use of the batches, and return whether it comes from the script's own code. Reject batches that are too old."""
-        exchanges = self.skipping.exchanges
+        communicator = self.skipping.communicator
         for history, call in self.calls.items():
-            history.max_age = max(history.max_age, exchanges.position[0] - call)
-            if exchanges.status.loaded != self.loaded or history.max_age > MAX_AGE:
+            history.max_age = max(history.max_age, communicator.position[0] - call)
+            if communicator.status.loaded != self.loaded or history.max_age > MAX_AGE:
                 self.reject(KEEPS_BATCHES)
-        return not (exchanges.depth or exchanges.is_nested)
+        return not (communicator.depth or communicator.is_nested)
 
     def reject(self, reason: str) -> NoReturn:
         self.skipping.reject(min(self.calls, key=self.calls.__getitem__), reason)
 
 
 @contextmanager
-def passed_to_model(placeholders: list[Placeholder]) -> Iterator[None]:
+def passed_to_model(placeholders: list[PlaceholderTensor]) -> Iterator[None]:
     """Let a forward pass treat its inputs as ordinary tensors, because its results come from the log."""
     origins = [each.skipped_batch for each in placeholders]
     for origin in origins:
-        origin.see_use()
+        origin.record_use()
     with as_tensors(placeholders):
         yield
     for origin in origins:  # their age now includes this forward pass
-        origin.see_use()
+        origin.record_use()
 
 
-def _unpack(entry: Entry | None) -> dict[int, list[Loaded]]:
+def _unpack(entry: LogEntry | None) -> dict[int, list[LoadedBatch]]:
     """Return the batch descriptions in a log entry, by key."""
-    found: dict[int, list[Loaded]] = {}
+    found: dict[int, list[LoadedBatch]] = {}
     if entry is not None:
         with suppress(ValueError, IndexError, struct.error):
             for header, changes, outline in map(split, split(split(split(entry.data)[0])[1])):
                 key, checksum = _HEADER.unpack(header)
-                found.setdefault(key, []).append(Loaded(None, 0.0, changes, outline, checksum))
+                found.setdefault(key, []).append(LoadedBatch(None, 0.0, changes, outline, checksum))
     return found

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from grapevine.balancing.links import LATENCY, ROUND_TRIPS, is_latency_bound
 from grapevine.balancing.pace import LARGE_BYTES
 from grapevine.members.script_status import TIME_PARTS
-from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Plan
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import ONE_ROW
-from grapevine.script.shared_calls.profile.timesheet import parts_of
+from grapevine.protocols.shared_calls.messages import SMALL_BYTES, ShardingPlan
+from grapevine.script.shared_calls.profile.sharding_spec import ONE_SAMPLE
+from grapevine.script.shared_calls.profile.signatures import CallSignature
+from grapevine.script.shared_calls.profile.time_breakdown import seconds_by_category
 
 #: Steps shorter than this get no speedup, because each exchange has a fixed cost.
 SHORT_SECONDS: Final = 0.0125
@@ -26,7 +26,7 @@ WORTH_SUGGESTING = 1.2
 MIN_PART: Final = 0.05
 
 #: For each bottleneck, a message template with its cause and its fix.
-CURES: Final = {
+FIXES: Final = {
     "loading": "every peer repeats this work{loading}",
     "optimizer": "every peer repeats the optimizer step; use larger batches, gradient accumulation, or a fused optimizer",
     "codec": "it has a fixed cost per step; use larger batches or gradient accumulation, or remove --compress on a fast link",
@@ -50,19 +50,19 @@ _BOTTLENECK_OF_CATEGORY: Final = {"script": "loading", "sharing": "short"}
 _SUBMODULE_SYMPTOMS: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
 
 
-def whole_account(kind: Kind) -> str:
-    """Return the `Timesheet` account for the replicated passes of a call signature."""
-    return f"whole {kind.number}"
+def replicated_account(signature: CallSignature) -> str:
+    """Return the `TimeBreakdown` account for the replicated passes of a call signature."""
+    return f"whole {signature.number}"
 
 
-class Advice(NamedTuple):
+class BottleneckAnalysis(NamedTuple):
     """Diagnoses a poor speedup from the measurements of a range of steps.
 
     Attributes:
-        sums: The seconds per `Timesheet` account in these steps, and the counters that `Gain` keeps.
+        sums: The seconds per `TimeBreakdown` account in these steps, and the counters that `Profiler` keeps.
         gain: The speedup in these steps.
         steps: The number of steps since the training began.
-        kinds: All call signatures.
+        signatures: All call signatures.
         plan: The leader's sharding plan, with its reasons for replicating call signatures.
         num_machines: The number of peers.
         min_batch_norm: The value of `--min-batch-norm`.
@@ -73,29 +73,31 @@ class Advice(NamedTuple):
     sums: defaultdict[str, float]
     gain: float
     steps: int
-    kinds: Sequence[Kind]
-    plan: Plan
+    signatures: Sequence[CallSignature]
+    plan: ShardingPlan
     num_machines: int
     min_batch_norm: int
     is_remote: bool
     round_trip: float
 
     def limit(self) -> tuple[str, str]:
-        """Return the bottleneck's key in `CURES`, and a message with its share of the step time and its fix."""
-        parts = parts_of(self.sums)
-        main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
-        whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
+        """Return the bottleneck's key in `FIXES`, and a message with its share of the step time and its fix."""
+        parts = seconds_by_category(self.sums)
+        main = max(
+            self.signatures, key=lambda signature: (signature.costs.forward, self.sums[replicated_account(signature)])
+        )
+        whole = max(self.signatures, key=lambda signature: self.sums[replicated_account(signature)])
         part = self._largest_category(parts, whole)
-        kind = whole if part == "whole" else main
+        signature = whole if part == "whole" else main
         causes = {
             "whole": self._diagnose_replication,
             "shards": self._diagnose_slow_shards,
             "link": self._diagnose_communication,
         }
-        name = causes[part](kind) if part in causes else _BOTTLENECK_OF_CATEGORY.get(part, part)
+        name = causes[part](signature) if part in causes else _BOTTLENECK_OF_CATEGORY.get(part, part)
         if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
             name = "saving"
-        outer = self._checked_variant(kind.outer or kind)
+        outer = self._checked_variant(signature.outer or signature)
         is_symptom = name in _SUBMODULE_SYMPTOMS or (name, part) == ("trials", "whole")
         # If sharding the submodules already gives a good speedup, report the ordinary bottleneck.
         if (
@@ -103,23 +105,27 @@ class Advice(NamedTuple):
             and self._diagnose_replication(outer) == "whole"
             and (part == "whole" or self.gain < WORTH_SUGGESTING)
         ):
-            name, kind = "whole", outer
+            name, signature = "whole", outer
         share = parts[part] / self.sums["all"]
         label = "the optimizer" if part == "optimizer" else TIME_PARTS[part]
-        return name, f"{share:.0%} of the step time goes to {label}: {self._format_advice(name, kind)}"
+        return name, f"{share:.0%} of the step time goes to {label}: {self._format_advice(name, signature)}"
 
-    def _checked_variant(self, kind: Kind) -> Kind:
-        """Return the call signature whose shardability check represents `kind`.
+    def _checked_variant(self, signature: CallSignature) -> CallSignature:
+        """Return the call signature whose shardability check represents `signature`.
 
-        That is `kind` itself, unless it is unchecked and all checked signatures of the same model failed. For example, a detection
+        That is `signature` itself, unless it is unchecked and all checked signatures of the same model failed. For example, a detection
         model has one signature per number of boxes, and most of them are never checked.
         """
-        checked = [each for each in self.kinds if each.label == kind.label and not each.is_unchecked]
-        if kind.is_unchecked and checked and all(each.recipe and each.recipe.obstacle for each in checked):
+        checked = [each for each in self.signatures if each.label == signature.label and not each.is_unchecked]
+        if (
+            signature.is_unchecked
+            and checked
+            and all(each.sharding_spec and each.sharding_spec.obstacle for each in checked)
+        ):
             return checked[0]
-        return kind
+        return signature
 
-    def _largest_category(self, parts: dict[str, float], whole: Kind) -> str:
+    def _largest_category(self, parts: dict[str, float], whole: CallSignature) -> str:
         """Return the time category with the largest possible saving. `whole` is the signature with the most replicated time."""
         savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
         savings["shards"] -= self.sums["alone"] / self.num_machines
@@ -134,24 +140,24 @@ class Advice(NamedTuple):
     def _has_short_steps(self) -> bool:
         return self.sums["all"] < SHORT_SECONDS * self.sums["steps"]
 
-    def _format_advice(self, name: str, kind: Kind) -> str:
+    def _format_advice(self, name: str, signature: CallSignature) -> str:
         """Return the message for the bottleneck `name`, filled in with the measurements of a call signature."""
-        costs = kind.costs
+        costs = signature.costs
         is_training = costs.factor > 1 or costs.trained_bytes
-        return CURES[name].format(
-            label=kind.label if is_training else f"{kind.label} in generation or evaluation",
+        return FIXES[name].format(
+            label=signature.label if is_training else f"{signature.label} in generation or evaluation",
             milliseconds=1000 * costs.seconds,
             results=costs.result_bytes / max(costs.num_shared, 1) / 1e6,
             gradients=costs.trained_bytes / 1e6,
             slowdown=1 / costs.efficiency,
-            fewer_bytes=self._all_reduce_advice(kind),
+            fewer_bytes=self._all_reduce_advice(signature),
             loading=self._loading_advice(),
             split="use --split loader" if self.sums["loader"] else "split each batch with grapevine.part",
             round_trip=1000 * self.round_trip,
             min_rows=self.min_batch_norm,
             obstacle="the script differentiates it with torch.autograd.grad"
-            if kind.is_whole
-            else kind.recipe and kind.recipe.obstacle,
+            if signature.is_whole
+            else signature.sharding_spec and signature.sharding_spec.obstacle,
         )
 
     def _loading_advice(self) -> str:
@@ -165,76 +171,86 @@ class Advice(NamedTuple):
             return ""
         return f", and waits for a DataLoader {min(loader / seconds, 1):.0%} of the time; use more workers, or --split loader"
 
-    def _diagnose_replication(self, kind: Kind) -> str:
+    def _diagnose_replication(self, signature: CallSignature) -> str:
         """Return the key of the bottleneck that explains why a call signature is replicated."""
-        unsharded = [each for each in self.kinds if each.label == kind.label and each.recipe and each.recipe.obstacle]
-        last_step = max(each.last_step for each in unsharded) if kind in unsharded else kind.last_step
+        unsharded = [
+            each
+            for each in self.signatures
+            if each.label == signature.label and each.sharding_spec and each.sharding_spec.obstacle
+        ]
+        last_step = max(each.last_step for each in unsharded) if signature in unsharded else signature.last_step
         # Some signatures occur only at the start, such as those in the first step of a Trainer.
         if last_step < FIRST_CALLS < self.steps:
             return "trials"
-        if kind.recipe is None or kind.is_unchecked:
+        if signature.sharding_spec is None or signature.is_unchecked:
             return "trials"
-        if kind.recipe.obstacle or kind.is_whole:
-            return "rows" if kind.recipe.obstacle == ONE_ROW else "whole"
-        is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
-        awaits_check = kind.doubts.is_urgent
-        obstacle = self.plan.obstacles.get(kind.number, "trials" if is_first or awaits_check else "late")
-        has_few_bytes = obstacle == "short" or (obstacle == "gradients" and kind.costs.trained_bytes <= LARGE_BYTES)
-        if has_few_bytes and is_latency_bound(kind.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
+        if signature.sharding_spec.obstacle or signature.is_whole:
+            return "rows" if signature.sharding_spec.obstacle == ONE_SAMPLE else "whole"
+        is_first = signature.costs.num_calls - signature.costs.num_shared <= FIRST_CALLS
+        awaits_check = signature.recheck_policy.is_urgent
+        obstacle = self.plan.obstacles.get(signature.number, "trials" if is_first or awaits_check else "late")
+        has_few_bytes = obstacle == "short" or (
+            obstacle == "gradients" and signature.costs.trained_bytes <= LARGE_BYTES
+        )
+        if has_few_bytes and is_latency_bound(signature.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
             return "latency"
-        if obstacle == "short" and _has_inefficient_shards(kind):
+        if obstacle == "short" and _has_inefficient_shards(signature):
             return "flat"
-        return _small_batch_bottleneck(kind) if obstacle == "rows" else obstacle
+        return _small_batch_bottleneck(signature) if obstacle == "rows" else obstacle
 
-    def _diagnose_slow_shards(self, kind: Kind) -> str:
+    def _diagnose_slow_shards(self, signature: CallSignature) -> str:
         """Return the key of the bottleneck that explains why the shards of N peers take more than 1/N of the unsharded time."""
         sums = self.sums
-        team = self.plan.teams.get(kind.number)
+        team = self.plan.teams.get(signature.number)
         excess = sums["shards"] - sums["alone"] / self.num_machines
         if sums["shards again"] > excess:
             return "again"
         if sums["inefficient"] > excess / 2:
             return "flat"
-        if kind.recipe is not None and kind.costs.rows < self.num_machines * min_rows(kind, self.min_batch_norm):
-            return _small_batch_bottleneck(kind)
+        if signature.sharding_spec is not None and signature.costs.rows < self.num_machines * min_rows(
+            signature, self.min_batch_norm
+        ):
+            return _small_batch_bottleneck(signature)
         return "late" if team and len(team) < self.num_machines - 1 else "slower"
 
-    def _diagnose_communication(self, kind: Kind) -> str:
+    def _diagnose_communication(self, signature: CallSignature) -> str:
         """Return the key of the bottleneck that explains the communication time."""
-        extra_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
+        extra_exchanges = max(sum(each.costs.num_exchanges for each in self.signatures) / max(self.steps, 1) - 1, 0)
         num_round_trips = (ROUND_TRIPS + extra_exchanges) * self.sums["steps"]
-        if is_latency_bound(parts_of(self.sums)["link"], self.round_trip, num_round_trips):
+        if is_latency_bound(seconds_by_category(self.sums)["link"], self.round_trip, num_round_trips):
             return "latency"
-        costs = kind.costs
+        costs = signature.costs
         are_gradients = self.sums["link gradients"] > self.sums["link results"]
         if are_gradients:
             return "gradients" if costs.trained_bytes > SMALL_BYTES else "short"
         return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
 
-    def _all_reduce_advice(self, kind: Kind) -> str:
+    def _all_reduce_advice(self, signature: CallSignature) -> str:
         """Return the fix for a slow all-reduce: `--compress` with its estimated speedup if that helps, and otherwise larger batches."""
         sums = self.sums
-        saved = self.sums["link gradients"] * (1 - kind.compressed)
-        for account in {whole_account(each) for each in self.kinds if self._diagnose_replication(each) == "gradients"}:
+        saved = self.sums["link gradients"] * (1 - signature.compressed)
+        for account in {
+            replicated_account(each) for each in self.signatures if self._diagnose_replication(each) == "gradients"
+        }:
             saved += sums[account] * (1 - 1 / self.num_machines)
         gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)
-        if not self.is_remote or kind.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
+        if not self.is_remote or signature.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
             return "use larger batches or gradient accumulation"
         return f"with --compress, which changes the result slightly, expect a speedup of up to {gain:.1f}"
 
 
-def min_rows(kind: Kind, min_batch_norm: int) -> int:
+def min_rows(signature: CallSignature, min_batch_norm: int) -> int:
     """Return the smallest number of samples that a shard of this call signature may have."""
-    assert kind.recipe is not None
-    return max(kind.recipe.min_rows, min_batch_norm if kind.recipe.normalizes else 1)
+    assert signature.sharding_spec is not None
+    return max(signature.sharding_spec.min_rows, min_batch_norm if signature.sharding_spec.normalizes else 1)
 
 
-def _small_batch_bottleneck(kind: Kind) -> str:
+def _small_batch_bottleneck(signature: CallSignature) -> str:
     """Return the key of the bottleneck for batches that are too small to shard."""
-    return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"
+    return "norm" if signature.sharding_spec is not None and signature.sharding_spec.normalizes else "rows"
 
 
-def _has_inefficient_shards(kind: Kind) -> bool:
+def _has_inefficient_shards(signature: CallSignature) -> bool:
     """Return whether the sharded passes lost more time to inefficient small shards than to communication and overhead."""
-    parts = parts_of(kind.costs.laps.shared_accounts)
-    return parts["shards"] * (1 - kind.costs.efficiency) > parts["sharing"] + parts["link"]
+    parts = seconds_by_category(signature.costs.call_timer.sharded_accounts)
+    return parts["shards"] * (1 - signature.costs.efficiency) > parts["sharing"] + parts["link"]

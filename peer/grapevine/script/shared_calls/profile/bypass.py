@@ -10,8 +10,8 @@ from collections import deque
 from typing import Final
 
 from grapevine.balancing.medians import median_low
-from grapevine.script.shared_calls.profile.laps import NUM_LAPS
-from grapevine.script.shared_calls.profile.step_timer import Step
+from grapevine.script.shared_calls.profile.call_timer import NUM_TIMINGS
+from grapevine.script.shared_calls.profile.step_timer import StepTiming
 
 #: The bypass starts after this many seconds of training alone, once the steps alone outnumber the sharded ones by this factor.
 IDLE_SECONDS: Final = 10.0
@@ -22,7 +22,7 @@ OVERHEAD: Final = 0.02
 GROWTH: Final = 2.0
 
 
-class Bypass:
+class BypassPolicy:
     """Tracks whether forward passes go directly to the model.
 
     The decision changes only between steps, because a script can repeat a forward pass within a step with the same random numbers.
@@ -35,13 +35,13 @@ class Bypass:
     def __init__(self) -> None:
         self.is_allowed = False
         self.is_active = False
-        self._recent: deque[float] = deque(maxlen=NUM_LAPS)
+        self._recent: deque[float] = deque(maxlen=NUM_TIMINGS)
         self._first_seconds = 0.0  # the step time when the bypass started
         self._idle_seconds = 0.0
         self._overhead = 0.0
         self._balance = 0  # steps alone, minus IDLE_FACTOR for each sharded step
 
-    def add(self, step: Step, overhead: float, *, needs_others: bool) -> None:
+    def add(self, step: StepTiming, overhead: float, *, needs_others: bool) -> None:
         """Record a step, and start or end the bypass.
 
         Args:

@@ -21,7 +21,7 @@ from torch import Tensor
 PADDING: Final = (-100, -1, 0)
 
 
-class Count(NamedTuple):
+class CountingRule(NamedTuple):
     """A rule for how much each sample adds to the denominator of a mean, such as "the labels that are not -100".
 
     Attributes:
@@ -46,7 +46,7 @@ class Count(NamedTuple):
 
 
 #: Maps the index of each denominator in a forward pass to the counting rules that explain it.
-Counts: TypeAlias = Mapping[int, frozenset[Count]]
+CountingRules: TypeAlias = Mapping[int, frozenset[CountingRule]]
 
 
 def explain(
@@ -55,7 +55,7 @@ def explain(
     split: int,
     denominators: Sequence[Sequence[float]],
     compared: Collection[int],
-) -> Counts | None:
+) -> CountingRules | None:
     """Return the counting rules that fit a shardability check, or None if no rule explains one of the denominators.
 
     Args:
@@ -67,7 +67,7 @@ def explain(
     """
     if len({len(each) for each in denominators}) > 1:
         return None
-    rules = [Count()]
+    rules = [CountingRule()]
     for argument in cuts:
         leaf = leaves[argument]
         if not leaf.is_floating_point():
@@ -76,7 +76,7 @@ def explain(
             values = {0}
         else:
             continue
-        rules += [Count(argument, value, first) for value in values for first in range(min(leaf.dim(), 2))]
+        rules += [CountingRule(argument, value, first) for value in values for first in range(min(leaf.dim(), 2))]
     counted = {rule: rule.of(leaves, cuts) for rule in rules}
     found = {}
     for index, (full, first, second) in enumerate(zip(*denominators, strict=True)):
@@ -92,15 +92,15 @@ def explain(
     return found if all(found.values()) else None
 
 
-def narrow(old: Counts, new: Counts) -> Counts | None:
+def narrow(old: CountingRules, new: CountingRules) -> CountingRules | None:
     """Return the counting rules that fit both checks, or None if no rule remains for one of the denominators."""
     both = {index: rules & old.get(index, rules) for index, rules in new.items()}
     return {**old, **both} if all(both.values()) else None
 
 
-def weights_of(counts: Counts, leaves: Sequence[Any], cuts: Mapping[int, int]) -> tuple[Tensor, Tensor]:
+def weights_of(counts: CountingRules, leaves: Sequence[Any], cuts: Mapping[int, int]) -> tuple[Tensor, Tensor]:
     """Return the weight of each sample in a mean, and how much the counting rules disagree about it. Both have shape [batch size]."""
-    rules = sorted(frozenset().union(*counts.values())) or [Count()]
+    rules = sorted(frozenset().union(*counts.values())) or [CountingRule()]
     counted = torch.stack([rule.of(leaves, cuts) for rule in rules])
     weights = counted / counted.sum(1, keepdim=True).clamp(min=1)
     # If one rule counts all samples equally, the samples that are outliers under another rule distinguish the two.

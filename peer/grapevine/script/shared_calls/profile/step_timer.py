@@ -9,9 +9,9 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from grapevine.balancing.medians import median_low
 from grapevine.protocols.shared_calls.messages import StepCost
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
-from grapevine.protocols.shared_calls.retries import SHARED_LAPS, WHOLE_LAPS
+from grapevine.protocols.shared_calls.retries import REPLICATED_ITERATIONS, SHARDED_ITERATIONS
 from grapevine.script.shared_calls.profile.budget import TimeBudget
-from grapevine.script.shared_calls.profile.laps import NUM_LAPS
+from grapevine.script.shared_calls.profile.call_timer import NUM_TIMINGS
 
 #: Peers on one host slow each other down. Until it is measured, a step alone is assumed to take this fraction of a replicated one.
 CONTENTION: Final = 0.85
@@ -26,10 +26,10 @@ WARM_STEPS: Final = 3
 RELIABLE_STEPS: Final = 5
 
 #: "replicated": other peers on this host computed the same step. "alone": they were idle, or there are none.
-Way: TypeAlias = Literal["sharded", "replicated", "alone"]
+StepMode: TypeAlias = Literal["sharded", "replicated", "alone"]
 
 
-class Step(NamedTuple):
+class StepTiming(NamedTuple):
     """The timing of one training step.
 
     Attributes:
@@ -42,7 +42,7 @@ class Step(NamedTuple):
         evaluation: The seconds of those unusual forward passes that can be sharded.
     """
 
-    way: Way
+    way: StepMode
     seconds: float
     estimate: float
     work: float = 1.0
@@ -52,7 +52,7 @@ class Step(NamedTuple):
 
 
 class _MedianTiming(NamedTuple):
-    """The medians of `Step.seconds` and `Step.estimate` per input element, over `num_steps` steps."""
+    """The medians of `StepTiming.seconds` and `StepTiming.estimate` per input element, over `num_steps` steps."""
 
     seconds: float
     estimate: float
@@ -70,16 +70,16 @@ class StepTimer:
     def __init__(self, budget: TimeBudget) -> None:
         self.budget = budget
         self.thread_ratio = 1.0
-        self._paces: dict[Way, _MedianTiming] = {}
-        self._recent: deque[Step] = deque(maxlen=NUM_LAPS)  # the last measured steps, all in the same mode
-        self._last_mode: Way | None = None  # the mode of the last step
+        self._paces: dict[StepMode, _MedianTiming] = {}
+        self._recent: deque[StepTiming] = deque(maxlen=NUM_TIMINGS)  # the last measured steps, all in the same mode
+        self._last_mode: StepMode | None = None  # the mode of the last step
         self._is_warm = False  # whether unsharded steps were measured after sharded ones
         self._num_steps = 0
         self._num_sharded = 0
         self._elapsed = 0.0
         self._evaluation = 0.0
 
-    def add(self, step: Step) -> None:
+    def add(self, step: StepTiming) -> None:
         """Record a step. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         self._num_steps += 1
         if step.way == "sharded":
@@ -91,19 +91,19 @@ class StepTimer:
             self._measure(step)
         self._last_mode = step.way
 
-    def _charge_budget(self, step: Step) -> None:
+    def _charge_budget(self, step: StepTiming) -> None:
         """Charge the time that the step has lost to the budget, or refund what it has saved."""
         if step.way == "alone" or step.is_unusual:
             return
         if pace := self._unsharded_pace():
             self.budget.lose(self._elapsed, step.seconds - step.checks - pace * step.work)
 
-    def _measure(self, step: Step) -> None:
+    def _measure(self, step: StepTiming) -> None:
         """Update the medians of the step's mode."""
         if self._recent and self._recent[-1].way != step.way:
             self._recent.clear()
         self._recent.append(step)
-        if len(self._recent) + 1 < (SHARED_LAPS if step.way == "sharded" else WHOLE_LAPS):
+        if len(self._recent) + 1 < (SHARDED_ITERATIONS if step.way == "sharded" else REPLICATED_ITERATIONS):
             return
         self._paces[step.way] = _MedianTiming(
             median_low((each.seconds - each.checks) / each.work for each in self._recent),
@@ -122,15 +122,15 @@ class StepTimer:
             paces.append(self._paces["sharded"].estimate)
         return min(paces, default=0.0)
 
-    def cost(self, *, has_company: bool) -> StepCost:
-        """Return the step timings for the leader. `has_company` is whether this host runs other peers."""
+    def cost(self, *, has_local_peers: bool) -> StepCost:
+        """Return the step timings for the leader. `has_local_peers` is whether this host runs other peers."""
         work = self._recent[-1].work if self._recent else 0.0
         replicated = work * self._unsharded_pace()
         sharded = work * self._paces["sharded"].seconds if "sharded" in self._paces else 0.0
         evaluation = self.evaluation_share
         credit = self.budget.credit(self._elapsed)
         # Be optimistic about training alone. If that is wrong, the other peers are idle for a few steps, which measure the true time.
-        if has_company and "alone" not in self._paces and evaluation < EVALUATION_SHARE:
+        if has_local_peers and "alone" not in self._paces and evaluation < EVALUATION_SHARE:
             can_try_threads = self._num_steps >= THREADS_STEP and credit >= THREADS_COST * (sharded or math.inf)
             replicated *= CONTENTION / (self.thread_ratio if can_try_threads else 1)
         return StepCost(replicated, sharded, self._num_steps, self._num_sharded, credit, evaluation)
@@ -142,7 +142,7 @@ class StepTimer:
 
     @property
     def overestimate(self) -> float:
-        """The seconds per input element by which `Step.estimate` of a sharded step exceeds that of a step alone."""
+        """The seconds per input element by which `StepTiming.estimate` of a sharded step exceeds that of a step alone."""
         sharded = self._paces.get("sharded")
         alone = self._paces.get("alone")
         if sharded is None or alone is None or alone.num_steps < RELIABLE_STEPS:

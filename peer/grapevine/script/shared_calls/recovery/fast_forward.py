@@ -22,13 +22,13 @@ from torch.optim import Optimizer
 
 from grapevine.channel.shared_memory import make_file, remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
-from grapevine.protocols.shared_calls.messages import Offer, Position
+from grapevine.protocols.shared_calls.messages import Position, StateOffer
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
-from grapevine.script.shared_calls.recovery.healing import repair_drift
+from grapevine.script.shared_calls.communicator import CHECKPOINT_MISMATCHES, OTHER_TRAINING, Communicator
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
-from grapevine.script.shared_calls.recovery.reads import Reads
-from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
+from grapevine.script.shared_calls.recovery.reads import TensorReadLog
+from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
+from grapevine.script.shared_calls.recovery.weight_broadcast import repair_drift
 from grapevine.script.shared_calls.tensors.digests import settings_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.state.scope import join_scope
@@ -39,7 +39,7 @@ from grapevine.system.torch_internals import version_of
 
 #: The script may still use a forward pass after the state is loaded, if at most this many training forward passes lie in between.
 NEAR_CALLS: Final = 16
-UNFIT: Final = "the training state received from another peer does not match this script"
+STATE_MISMATCH: Final = "the training state received from another peer does not match this script"
 PREMATURE: Final = (
     "training did not resume: the script ended after {} steps, but its checkpoint has {}. The checkpoint is unchanged; let the "
     "script run more steps or disable its early stopping, and add --resume-changed"
@@ -52,7 +52,7 @@ WITHOUT_WEIGHTS: Final = (
 T = TypeVar("T")
 
 
-class Used(Generic[T]):
+class WeakRegistry(Generic[T]):
     """Holds weak references to objects, in the order of their first use."""
 
     def __init__(self) -> None:
@@ -94,19 +94,19 @@ class FastForward:
         reads: Logs and replays the values that the script reads from tensors.
     """
 
-    def __init__(self, exchanges: Exchanges) -> None:
+    def __init__(self, communicator: Communicator) -> None:
         self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
         self.on_checkpoint: Callable[[Any], object] = lambda values: None
         self.on_resume: Callable[[Any], object] = lambda values: None
         self.before_load: Callable[[], object] = lambda: None
         self.accepts_changes = False
-        self.optimizers = Used[Optimizer]()
-        self.modules = Used[nn.Module]()
-        self.scalers = Used[GradScaler]()
+        self.optimizers = WeakRegistry[Optimizer]()
+        self.modules = WeakRegistry[nn.Module]()
+        self.scalers = WeakRegistry[GradScaler]()
         self.has_all_weights = True
-        self.reads = Reads(exchanges, lambda: not exchanges.is_exact or self._follows_end)
-        exchanges.before_event.append(self.reads.flush)
-        self._exchanges = exchanges
+        self.reads = TensorReadLog(communicator, lambda: not communicator.is_exact or self._follows_end)
+        communicator.before_event.append(self.reads.flush)
+        self._communicator = communicator
         self._variables: Variables | None = None
         self._follows_end = False  # whether the last step loaded a final state, which lacks the script's variables
         self._state: dict[str, Any] | None = None  # received, but not loaded yet
@@ -117,17 +117,17 @@ class FastForward:
         self._progress: ProgressBar | None = None
 
     @property
-    def training(self) -> Training:
-        return Training(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
+    def training(self) -> TrainingObjects:
+        return TrainingObjects(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
 
     @property
     def failure(self) -> ClusterError | None:
         """The error to report if the script ends now without the trained weights, or None."""
-        exchanges = self._exchanges
-        if exchanges.failure is not None or exchanges.is_exact:
-            return exchanges.failure
-        if exchanges.link.view.can_resume and self._state is not None:
-            return ClusterError(PREMATURE.format(exchanges.gain.steps, self._state["steps"]), ExitCode.CONFIG)
+        communicator = self._communicator
+        if communicator.failure is not None or communicator.is_exact:
+            return communicator.failure
+        if communicator.link.view.can_resume and self._state is not None:
+            return ClusterError(PREMATURE.format(communicator.profiler.steps, self._state["steps"]), ExitCode.CONFIG)
         return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
 
     def destination(self) -> int | None:
@@ -137,20 +137,20 @@ class FastForward:
     @property
     def is_far_behind(self) -> bool:
         """Whether this peer is fast-forwarding and will not load a state soon."""
-        exchanges = self._exchanges
-        end = exchanges.link.view.head if self._state is None else self._state["position"]
-        return not exchanges.is_exact and end > (exchanges.position[0] + NEAR_CALLS,)
+        communicator = self._communicator
+        end = communicator.link.view.head if self._state is None else self._state["position"]
+        return not communicator.is_exact and end > (communicator.position[0] + NEAR_CALLS,)
 
     # events
 
     def begin(self) -> None:
         """Start a fast-forward. One that only repairs drift shows no progress bar."""
         self._variables = Variables()
-        self._progress = None if self._exchanges.drift.is_copying else ProgressBar()
+        self._progress = None if self._communicator.drift.is_copying else ProgressBar()
 
-    def see_reply(self) -> None:
+    def handle_reply(self) -> None:
         """Read the state if the daemon's reply delivered one, and update the progress bar."""
-        view = self._exchanges.link.view
+        view = self._communicator.link.view
         if view.state:
             self._state = _read_state_file(Path(view.state))
             self.reads.is_logged = self._state is None or "variables" in self._state
@@ -158,14 +158,14 @@ class FastForward:
         self._show_progress()
 
     def _show_progress(self) -> None:
-        exchanges = self._exchanges
-        done = self._exchanges.gain.steps
+        communicator = self._communicator
+        done = self._communicator.profiler.steps
         if self._progress is None or done < 3:  # the first steps are slow
             return
         if self._state is not None:
             total = self._state["steps"]
         else:  # the other peers report forward passes, so extrapolate the steps
-            total = done * max([0, *exchanges.link.view.head[:1]]) // max(exchanges.position[0], 1)
+            total = done * max([0, *communicator.link.view.head[:1]]) // max(communicator.position[0], 1)
         self._progress.update(done, max(total, done), time.monotonic())
 
     def close_progress(self) -> None:
@@ -180,32 +180,32 @@ class FastForward:
         if self._first_settings is None:
             settings = [*settings_of(optimizer.param_groups)]
             self._first_settings = settings
-            if self._exchanges.link.view.can_resume and self._state is not None:
+            if self._communicator.link.view.can_resume and self._state is not None:
                 self.on_checkpoint(self._state["values"])
-            is_checked = self._exchanges.link.view.can_resume and not self.accepts_changes
+            is_checked = self._communicator.link.view.can_resume and not self.accepts_changes
             if is_checked and self._state is not None and self._state["first settings"] not in (None, settings):
-                raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
+                raise ClusterError(OTHER_TRAINING.format(CHECKPOINT_MISMATCHES["settings"]), ExitCode.REFUSED)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Repair any drift after an optimizer step, and then load or save the state if that is due."""
-        exchanges = self._exchanges
+        communicator = self._communicator
         self._final = None
         self._follows_end = False
-        repair_drift(exchanges, self.training, optimizer)
-        position = exchanges.next_position()
-        if not exchanges.is_exact:
+        repair_drift(communicator, self.training, optimizer)
+        position = communicator.next_position()
+        if not communicator.is_exact:
             # Wait, because this may be the last step, and the code after the training loop needs the trained weights.
-            while self._has_no_state(position) and exchanges.link.view.stepped <= position:
-                exchanges.ask("step", position)
-                if not exchanges.link.view.state:
+            while self._has_no_state(position) and communicator.link.view.stepped <= position:
+                communicator.ask("step", position)
+                if not communicator.link.view.state:
                     break
             self._load_if_due(position)
-        if exchanges.is_exact:
-            exchanges.settings = settings_of(optimizer.param_groups)
-            exchanges.status = exchanges.status._replace(stepped=position)
+        if communicator.is_exact:
+            communicator.settings = settings_of(optimizer.param_groups)
+            communicator.status = communicator.status._replace(stepped=position)
             self._versions = _versions(self.optimizers.alive())
             self._kept_alive = (
-                (self.optimizers.alive(), self.modules.alive()) if exchanges.link.view.is_needed else None
+                (self.optimizers.alive(), self.modules.alive()) if communicator.link.view.is_needed else None
             )
             self._save_if_due(position)
 
@@ -213,11 +213,11 @@ class FastForward:
         """Save or load the state before a forward pass, if the script has no optimizer whose steps could trigger that."""
         self.renew()
         if is_between_passes and not self.optimizers.all():
-            if self._exchanges.is_exact:
+            if self._communicator.is_exact:
                 self._save_if_due(position)
             else:
                 if self._has_no_state(position):
-                    self._exchanges.lookup(position)
+                    self._communicator.lookup(position)
                 self._load_if_due(position)
 
     def renew(self) -> None:
@@ -229,21 +229,21 @@ class FastForward:
 
     def finish(self) -> None:
         """Wait until no peer needs this peer's log, and provide the final state on request."""
-        exchanges = self._exchanges
-        end = exchanges.position[0] + 1, 0
+        communicator = self._communicator
+        end = communicator.position[0] + 1, 0
         self.reads.flush()
-        exchanges.gain.report_at_once()
-        with exchanges.gain.sheet.on("waiting"):
-            exchanges.ask("end", end)
-        while exchanges.link.view.save_after is not None:
+        communicator.profiler.report_at_once()
+        with communicator.profiler.breakdown.on("waiting"):
+            communicator.ask("end", end)
+        while communicator.link.view.save_after is not None:
             optimizers = self.optimizers.alive()
-            is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and exchanges.is_exact
+            is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and communicator.is_exact
             if is_unchanged:
-                offer, file = self._save(exchanges.status.stepped, is_final=True)
+                offer, file = self._save(communicator.status.stepped, is_final=True)
             else:
-                offer, file = Offer((), 0, True), ""
-            with exchanges.gain.sheet.on("waiting"):
-                exchanges.ask("end", end, offer, saved=file)
+                offer, file = StateOffer((), 0, True), ""
+            with communicator.profiler.breakdown.on("waiting"):
+                communicator.ask("end", end, offer, saved=file)
 
     # states
 
@@ -252,27 +252,27 @@ class FastForward:
         if (scope := join_scope()) is None or not scope.has_grown:
             return
         scope.has_grown = False
-        exchanges = self._exchanges
-        if exchanges.is_exact and exchanges.status.loaded and exchanges.link.view.has_original_donor:
-            exchanges.drift.is_copying = True
-            exchanges.fall_behind()
+        communicator = self._communicator
+        if communicator.is_exact and communicator.status.loaded and communicator.link.view.has_original_donor:
+            communicator.drift.is_copying = True
+            communicator.start_fast_forward()
 
     def _has_no_state(self, position: Position) -> bool:
         return self._state is None or self._state["position"] < position
 
     def _save_if_due(self, position: Position) -> None:
-        exchanges = self._exchanges
-        after = exchanges.link.view.save_after
+        communicator = self._communicator
+        after = communicator.link.view.save_after
         if after is not None and after <= position:
-            with exchanges.inside("sharing state"):
+            with communicator.inside("sharing state"):
                 offer, file = self._save(position, is_final=False)
-                exchanges.ask("", position, offer, saved=file)
+                communicator.ask("", position, offer, saved=file)
 
-    def _save(self, position: Position, *, is_final: bool) -> tuple[Offer, str]:
+    def _save(self, position: Position, *, is_final: bool) -> tuple[StateOffer, str]:
         """Write the state to a file for the daemon, and return its description and its path. The path is empty if saving failed."""
         began = time.monotonic()
         sources, values = self.describe()
-        steps = self._exchanges.gain.steps
+        steps = self._communicator.profiler.steps
         metadata = {"position": position, "is_final": is_final, "steps": steps, "values": values}
         variables = [] if is_final else [(path, each.detach()) for path, each in small_tensors().items()]
         metadata |= {"first settings": self._first_settings, "variables": variables}
@@ -282,8 +282,8 @@ class FastForward:
             path.write_bytes(packed.numpy().data)
         except (StateError, BadSnapshot, OSError) as error:
             print_notice(f"can't save the training state: {getattr(error, 'strerror', error)}")
-            return Offer(position, 0, is_final, steps=steps), ""
-        offer = Offer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources))
+            return StateOffer(position, 0, is_final, steps=steps), ""
+        offer = StateOffer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources))
         return offer, str(path)
 
     def _load_if_due(self, position: Position) -> None:
@@ -292,7 +292,7 @@ class FastForward:
         Raises:
             ClusterError: If the state does not match this script.
         """
-        exchanges = self._exchanges
+        communicator = self._communicator
         state = self._state
         if state is None or state["position"] > position:
             return
@@ -308,23 +308,29 @@ class FastForward:
         except StateError as error:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
-            raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
-        exchanges.is_exact = True
-        exchanges.status = exchanges.status._replace(loaded=position, lead=0)
+            raise ClusterError(f"{STATE_MISMATCH}: {error!r}", ExitCode.REFUSED) from None
+        communicator.is_exact = True
+        communicator.status = communicator.status._replace(loaded=position, lead=0)
         self._follows_end = state["is_final"]
-        exchanges.has_zeros = False
+        communicator.has_zeros = False
         self._final = state if state["is_final"] else None
-        for kind in exchanges.gain.kinds:
-            if kind.recipe and not kind.is_unchecked and (kind.recipe.obstacle or kind.was_tried_on_zeros):
+        for kind in communicator.profiler.signatures:
+            if (
+                kind.sharding_spec
+                and not kind.is_unchecked
+                and (kind.sharding_spec.obstacle or kind.was_checked_on_zeros)
+            ):
                 kind.due = 0  # check again, because the last check used stale weights or placeholder inputs
-        exchanges.gain.begin()
-        if exchanges.link.view.can_resume:
+        communicator.profiler.begin()
+        if communicator.link.view.can_resume:
             self.on_resume(state["values"])
-        if exchanges.drift.is_copying:
-            exchanges.drift.is_copying = False
+        if communicator.drift.is_copying:
+            communicator.drift.is_copying = False
             return
-        source = "its checkpoint" if exchanges.link.view.can_resume else "another peer"
-        print_notice(f"this peer fast-forwarded to step {exchanges.gain.steps} and loaded the weights from {source}")
+        source = "its checkpoint" if communicator.link.view.can_resume else "another peer"
+        print_notice(
+            f"this peer fast-forwarded to step {communicator.profiler.steps} and loaded the weights from {source}"
+        )
 
 
 def _read_state_file(path: Path) -> dict[str, Any] | None:

@@ -23,11 +23,11 @@ from zlib import crc32
 
 import numpy
 
-from grapevine.protocols.shared_calls.facts import MAX_SECONDS
-from grapevine.protocols.shared_calls.messages import Entry, join, split
+from grapevine.protocols.shared_calls.messages import LogEntry, join, split
 from grapevine.protocols.shared_calls.records import READS
+from grapevine.protocols.shared_calls.shared_values import MAX_SECONDS
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.recovery.legacy_read_keys import are_legacy, legacy_key
 from grapevine.script.shared_calls.tensors.packing import CALL_BYTES, EVALUATION_BYTES, FEW
 from grapevine.script.state.read_hooks import PLAIN
@@ -51,21 +51,21 @@ _ENCODER: Final = json.JSONEncoder(default=lambda number: {"real": number.real, 
 _DECODER: Final = json.JSONDecoder(object_hook=lambda parts: complex(**parts))
 
 
-class Line(NamedTuple):
+class LineReads(NamedTuple):
     """The number and the checksum of one source line's reads since the last event."""
 
     num_reads: int = 0
     checksum: int = 0
 
 
-_UNREAD: Final = Line()
+_UNREAD: Final = LineReads()
 
 
-class Reads:
+class TensorReadLog:
     """Records or replays the tensor reads since the last forward pass or optimizer step.
 
     Args:
-        exchanges: Gives access to the replicated log.
+        communicator: Gives access to the replicated log.
         is_replaying: Returns whether the script's tensors may be wrong, so that reads must come from the log.
 
     Attributes:
@@ -73,16 +73,16 @@ class Reads:
         is_logged: False if the log was written by a version that did not record reads.
     """
 
-    def __init__(self, exchanges: Exchanges, is_replaying: Callable[[], bool]) -> None:
+    def __init__(self, communicator: Communicator, is_replaying: Callable[[], bool]) -> None:
         self.is_lenient = False
         self.is_logged = True
-        self._exchanges = exchanges
+        self._communicator = communicator
         self._is_replaying = is_replaying
-        self._lines: dict[str, Line] = {}
+        self._lines: dict[str, LineReads] = {}
         self._unconfirmed: dict[str, str] = {}  # "file:line" of the reads whose local values await the checksum test
         self._values: dict[str, list[str]] = {}
         self._bytes_left = CALL_BYTES
-        self._logged: tuple[dict[str, Line], dict[str, list[str]]] | None = None
+        self._logged: tuple[dict[str, LineReads], dict[str, list[str]]] | None = None
         self._unmatched = ""  # "file:line" of a read that was not found in an entry of format 2
         self._has_warned = False
 
@@ -104,8 +104,8 @@ class Reads:
             return value
         if self._is_replaying():
             value = self._replay(key, name, value, caller)
-            if self._exchanges.failure is not None:
-                raise self._exchanges.failure
+            if self._communicator.failure is not None:
+                raise self._communicator.failure
             return value
         text = _encode(value)
         line = self._add(key, text)
@@ -115,7 +115,7 @@ class Reads:
             self._bytes_left -= len(text) + 4
         return value
 
-    def see_clock(self, key: str, agree: Callable[[], float]) -> float:
+    def logged_clock_reading(self, key: str, agree: Callable[[], float]) -> float:
         """Return the logged clock reading for a source line, or the result of `agree` if there is none.
 
         A lagging peer needs the log even if its weights are correct, because the other peers keep only the latest agreed readings.
@@ -131,12 +131,12 @@ class Reads:
 
     def _logged_seconds(self, key: str) -> float | None:
         """Return the next logged clock reading of a source line, or None if it is missing or invalid."""
-        exchanges = self._exchanges
+        communicator = self._communicator
         if self._is_replaying():
-            self._logged = self._logged or _unpack(exchanges.lookup_reads())
+            self._logged = self._logged or _unpack(communicator.lookup_reads())
             _, values = self._logged
         else:
-            _, values = _unpack(exchanges.link.entry(exchanges.reads_position))
+            _, values = _unpack(communicator.link.entry(communicator.reads_position))
         with suppress(LookupError, ValueError):
             index = self._lines.get(key, _UNREAD).num_reads
             seconds = float(values[key][index])
@@ -144,15 +144,15 @@ class Reads:
                 return seconds
         return None
 
-    def _add(self, key: str, text: str) -> Line:
+    def _add(self, key: str, text: str) -> LineReads:
         """Add an encoded value to the count and the checksum of its source line, and return both."""
         num_reads, checksum = self._lines.get(key, (0, 0))
-        self._lines[key] = line = Line(num_reads + 1, crc32(f"{text} ".encode(), checksum))
+        self._lines[key] = line = LineReads(num_reads + 1, crc32(f"{text} ".encode(), checksum))
         return line
 
     def _replay(self, key: str, name: str, value: Any, caller: FrameType) -> Any:
         """Return the logged value of a read. If the log lacks it, return the local value, which the line's checksum must confirm."""
-        self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
+        self._logged = self._logged or _unpack(self._communicator.lookup_reads())
         lines, values = self._logged
         is_legacy = key not in lines and are_legacy(lines)
         if is_legacy:
@@ -171,7 +171,7 @@ class Reads:
             is_known = False
         own = self._add(key, text)
         logged = lines.get(key, _UNREAD)
-        if not is_known and self._exchanges.has_zeros:
+        if not is_known and self._communicator.has_zeros:
             location = f"{caller.f_code.co_filename}:{caller.f_lineno}"
             may_decide = name != "__repr__"
             if may_decide and own.num_reads <= logged.num_reads:
@@ -188,11 +188,11 @@ class Reads:
 
     def _report_missing(self, location: str, *, may_decide: bool) -> None:
         """Report a value that may be wrong: with an error if it may affect the script's decisions, and otherwise with one warning."""
-        exchanges = self._exchanges
+        communicator = self._communicator
         message = UNKNOWN.format(location)
         if may_decide and not self.is_lenient:
-            fix = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
-            exchanges.failure = ClusterError(f"{message}. {fix}", ExitCode.INCOMPLETE)
+            fix = TO_RESUME if communicator.link.view.can_resume else TO_JOIN
+            communicator.failure = ClusterError(f"{message}. {fix}", ExitCode.INCOMPLETE)
         elif not self._has_warned:
             self._has_warned = True
             print_warning(message)
@@ -213,7 +213,7 @@ class Reads:
             }
             parts = self._lines, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
             data = join([join(json.dumps(each).encode() for each in parts)])
-            self._exchanges.record(Entry(self._exchanges.reads_position, READS, data=data))
+            self._communicator.record(LogEntry(self._communicator.reads_position, READS, data=data))
         self._lines.clear()
         self._values = {}
         self._bytes_left = CALL_BYTES
@@ -250,11 +250,11 @@ def _decode(text: str, own: Any) -> Any:
     return own
 
 
-def _unpack(entry: Entry | None) -> tuple[dict[str, Line], dict[str, list[str]]]:
+def _unpack(entry: LogEntry | None) -> tuple[dict[str, LineReads], dict[str, list[str]]]:
     """Return two dicts by source line: its count and checksum, and the values that the log still has. Empty for an invalid entry."""
     with suppress(ValueError, IndexError, TypeError, AttributeError, RecursionError):
         if entry is not None:
             lines, *parts = json.loads(f"[{b','.join(split(split(entry.data)[0])).decode()}]")
             values = {key: [*map(str, texts)] for part in parts for key, texts in part.items()}
-            return {key: Line(*map(int, line)) for key, line in lines.items()}, values
+            return {key: LineReads(*map(int, line)) for key, line in lines.items()}, values
     return {}, {}

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from grapevine.script.shared_calls.reduction.placeholders import Placeholders
+from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.system.torch_internals import step_post_hooks, step_pre_hooks
 
@@ -22,7 +22,7 @@ class SkippedUpdates:
     The first step of each optimizer runs normally, because it creates the optimizer state.
     """
 
-    def __init__(self, placeholders: Placeholders) -> None:
+    def __init__(self, placeholders: GradientPlaceholders) -> None:
         self._placeholders = placeholders
         self._hidden = ExitStack()
         self._stepped = weakref.WeakSet[Optimizer]()

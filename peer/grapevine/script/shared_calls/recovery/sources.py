@@ -15,7 +15,7 @@ from grapevine.checkpoints.script_checkpoints import digest_of
 CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 
 
-class Sources:
+class SourceDigests:
     """Collects the digests of the files that define a training run.
 
     Args:

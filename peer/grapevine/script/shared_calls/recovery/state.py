@@ -42,7 +42,7 @@ from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import accelerators_of
 
 
-class Training(NamedTuple):
+class TrainingObjects(NamedTuple):
     """The optimizers, modules and gradient scalers of the script, in the order of their first use. A deleted optimizer is None."""
 
     optimizers: Sequence[Optimizer | None]
@@ -50,7 +50,7 @@ class Training(NamedTuple):
     scalers: Sequence[GradScaler]
 
 
-def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
+def read_state(training: TrainingObjects, *, is_final: bool) -> dict[str, Any]:
     """Return the training state, without copying its tensors.
 
     Args:
@@ -87,7 +87,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
     }
 
 
-def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
+def restore_state(training: TrainingObjects, state: Mapping[str, Any]) -> bool:
     """Load a state, and return whether it contained all weights of this peer. Raises StateError if it does not match."""
     groups = _tensor_groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
     scope = join_scope()
@@ -120,11 +120,11 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
     return all(key in state["groups"] for key in groups.keys() - untouched)
 
 
-def _accelerators(training: Training) -> list[torch.device]:
+def _accelerators(training: TrainingObjects) -> list[torch.device]:
     return accelerators_of(each for module in training.modules for each in module.parameters())
 
 
-def _tensor_groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
+def _tensor_groups(training: TrainingObjects, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
     """Return the tensors that may depend on the training, grouped by the optimizer, module or mirror that owns them.
 
     Each tensor appears once, and the groups have the same keys on all peers.
@@ -183,11 +183,11 @@ def _tensor_groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[st
     return {key: group for key, group in groups.items() if group}
 
 
-def trained_parameters(training: Training) -> list[Tensor]:
+def trained_parameters(training: TrainingObjects) -> list[Tensor]:
     return [each for group in _trained(training) for each in group]
 
 
-def _trained(training: Training) -> list[list[Tensor]]:
+def _trained(training: TrainingObjects) -> list[list[Tensor]]:
     """Return the parameters of each optimizer. Without an optimizer, return the trainable parameters of each module."""
     groups = [parameters_of(each) for each in training.optimizers if each is not None]
     if any(groups):
@@ -217,7 +217,7 @@ def _signature(tensors: Sequence[Tensor]) -> int:
     return number_of([tuple(each.shape) for each in tensors])
 
 
-def _by_stable_key(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
+def _by_stable_key(owners: Mapping[int, Any], tensors_of: Any, training: TrainingObjects) -> dict[str, Any]:
     """Return modules or mirrors under keys that are the same on all peers.
 
     A key consists of the type and the tensor shapes. Ties are numbered: trained owners first, then by first use, then by variable name.

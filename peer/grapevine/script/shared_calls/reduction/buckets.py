@@ -18,9 +18,9 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import FAILED, Role
 from grapevine.script.devices.staging import Staging
-from grapevine.script.shared_calls.exchanges import Stream
-from grapevine.script.shared_calls.link import Link
-from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
+from grapevine.script.shared_calls.communicator import StreamedAllReduce
+from grapevine.script.shared_calls.link import DaemonLink
+from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
 from grapevine.script.shared_calls.reduction.group import BaseGroup, GroupFailed
 
 #: The target number of buckets. Their size is clamped to the range from MIN_BYTES to MAX_BYTES.
@@ -31,7 +31,7 @@ MAX_BYTES: Final = 25 << 20
 MIN_CPU_BYTES: Final = 1 << 22
 
 
-class Buckets:
+class GradientBuckets:
     """Runs one bucketed all-reduce.
 
     Args:
@@ -46,22 +46,22 @@ class Buckets:
         patience: The timeout for the group's collectives, in seconds.
 
     Attributes:
-        is_spoiled: Whether a gradient changed after it was copied into its bucket.
+        sent_stale_gradient: Whether a gradient changed after it was copied into its bucket.
         hook_seconds: How long the hooks delayed a backward pass on the CPU.
     """
 
     def __init__(
         self,
-        layout: Layout,
+        layout: GradientLayout,
         role: Role,
-        link: Link,
-        stream: Stream,
+        link: DaemonLink,
+        stream: StreamedAllReduce,
         flat: Tensor | None,
         staging: Staging | None,
         group: BaseGroup | None,
         patience: float,
     ) -> None:
-        self.is_spoiled = False
+        self.sent_stale_gradient = False
         self.hook_seconds = 0.0
         self.stream = stream
         self._layout = layout
@@ -94,7 +94,7 @@ class Buckets:
             self._has_failed = True
 
     @contextmanager
-    def aborting(self) -> Iterator[None]:
+    def abort_on_error(self) -> Iterator[None]:
         """Abort the all-reduce if the `with` block raises an exception."""
         try:
             yield
@@ -107,7 +107,7 @@ class Buckets:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Send each bucket as soon as the backward pass inside a `with` block has computed it."""
-        with self.aborting(), ExitStack() as hooks:
+        with self.abort_on_error(), ExitStack() as hooks:
             if len(self._waiting) > 1:
                 for each in filter(attrgetter("requires_grad"), self._layout.parameters):
                     handle = each.register_post_accumulate_grad_hook(self._on_gradient_ready)  # type: ignore[no-untyped-call]
@@ -119,7 +119,7 @@ class Buckets:
         layout = self._layout
         began = time.monotonic()
         if self._numbers[parameter] < self._num_flattened:
-            self.is_spoiled = True
+            self.sent_stale_gradient = True
         if (gradient := GRAD.__get__(parameter)) is not None:
             self._ready[parameter] = gradient
         while self._num_ready < len(layout.parameters) and layout.parameters[self._num_ready] in self._ready:
@@ -204,7 +204,7 @@ class Buckets:
         with self._guarded():
             if not self._has_failed:
                 self._flatten(gradients, len(layout.parameters))
-                layout.write_flags(gradients, self._flat, torch.nan if self.is_spoiled else 1.0)
+                layout.write_flags(gradients, self._flat, torch.nan if self.sent_stale_gradient else 1.0)
                 self._send(layout.size)
                 self._advance_pipeline(waits=True)
                 self._receive()
@@ -245,7 +245,7 @@ class Buckets:
             self._staging.wait()
 
 
-def _bucket_ranges(layout: Layout, min_bytes: int) -> list[slice]:
+def _bucket_ranges(layout: GradientLayout, min_bytes: int) -> list[slice]:
     """Return the buckets. The last one has all flags, so it is never complete during the backward pass."""
     num_bytes = min(max(layout.size * layout.dtype.itemsize // NUM_BUCKETS + 1, min_bytes), MAX_BYTES)
     starts = range(0, max(layout.stops[-1], 1), num_bytes // layout.dtype.itemsize)

@@ -2,7 +2,7 @@
 
 Both are ordinary all-reduces, so backup workers cover for stragglers. A peer that misses a result computes the exact gradient of the full
 batch instead. Its weights then differ from those of the other peers, often by too little for the fingerprint of a forward pass to detect.
-It therefore reports the miss in the fingerprint of its next all-reduce, and recovery/healing.py resynchronizes the weights.
+It therefore reports the miss in the fingerprint of its next all-reduce, and recovery/weight_broadcast.py resynchronizes the weights.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from grapevine.allreduce.low_rank import LowRank
+from grapevine.allreduce.low_rank import LowRankCodec
 from grapevine.options.request import COMPRESS_RATIO
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Position
 from grapevine.script.devices.transfers import upload
-from grapevine.script.shared_calls.exchanges import RATIO, Exchanges, Sum
-from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
+from grapevine.script.shared_calls.communicator import RATIO, AllReduceRequest, Communicator
+from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
 from grapevine.script.shared_calls.tensors.call_context import Precision
 
 #: Residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
@@ -38,7 +38,7 @@ def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
     """Return the bytes to all-reduce for these parameters, before quantization. `ratio` is 0 without `--compress`."""
     uncompressed = sum(each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters)
     if ratio and uncompressed > SMALL_BYTES:
-        return 4 * sum(LowRank([each.shape for each in parameters], ratio).sizes)
+        return 4 * sum(LowRankCodec([each.shape for each in parameters], ratio).sizes)
     return uncompressed
 
 
@@ -47,25 +47,25 @@ def compressed_fraction(parameters: Sequence[Tensor]) -> float:
     size = sum(each.numel() for each in parameters)
     if 4 * size <= SMALL_BYTES:
         return 1.0
-    return LowRank([each.shape for each in parameters], COMPRESS_RATIO).num_bytes / size
+    return LowRankCodec([each.shape for each in parameters], COMPRESS_RATIO).num_bytes / size
 
 
-class Compressing:
+class GradientCompressor:
     """All-reduces gradients with PowerSGD, and keeps a codec for each set of parameters.
 
     Attributes:
         scale: The factor by which a GradScaler multiplied the last loss.
     """
 
-    def __init__(self, exchanges: Exchanges) -> None:
+    def __init__(self, communicator: Communicator) -> None:
         self.scale = 1.0
-        self._exchanges = exchanges
-        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the index of its last all-reduce
+        self._communicator = communicator
+        self._codecs: dict[object, tuple[int, LowRankCodec]] = {}  # each with the index of its last all-reduce
         self._num_sums = self._phase = 0
         self._needs_exact = False
         self._lost_at: Position = ()  # the position of the last all-reduce, if this peer missed its result
 
-    def see_step(self, optimizer: Optimizer) -> None:
+    def record_step(self, optimizer: Optimizer) -> None:
         """Record which optimizer stepped, which selects the codecs for the following backward passes.
 
         Each phase has its own residuals, because a GAN discards the discriminator gradients from its generator's pass. LBFGS turns
@@ -74,23 +74,23 @@ class Compressing:
         self._phase = id(next((each for group in optimizer.param_groups for each in group["params"]), None))
         self._needs_exact = isinstance(optimizer, LBFGS)
 
-    def codec_for(self, layout: Layout) -> LowRank | None:
+    def codec_for(self, layout: GradientLayout) -> LowRankCodec | None:
         """Return the codec for these gradients, or None if they are sent without PowerSGD."""
-        if not self._exchanges.ratio or self._needs_exact or 4 * layout.size <= SMALL_BYTES:
+        if not self._communicator.ratio or self._needs_exact or 4 * layout.size <= SMALL_BYTES:
             return None
         self._num_sums += 1
         self._codecs = {key: each for key, each in self._codecs.items() if each[0] + MAX_AGE >= self._num_sums}
         key = (self._phase, *map(id, layout.parameters), *layout.stops)
         shapes = [each.shape for each in layout.parameters]
-        codec = self._codecs[key][1] if key in self._codecs else LowRank(shapes, self._exchanges.ratio)
+        codec = self._codecs[key][1] if key in self._codecs else LowRankCodec(shapes, self._communicator.ratio)
         self._codecs[key] = self._num_sums, codec
         return codec
 
-    def add_up(
+    def all_reduce(
         self,
-        codec: LowRank,
-        uncompressed: Sum,
-        layout: Layout,
+        codec: LowRankCodec,
+        uncompressed: AllReduceRequest,
+        layout: GradientLayout,
         gradients: Gradients,
         compute: Callable[[Sequence[int]], object],
     ) -> bool:
@@ -106,7 +106,7 @@ class Compressing:
         Returns:
             False if the result is unavailable because this peer is fast-forwarding.
         """
-        exchanges = self._exchanges
+        communicator = self._communicator
         device = layout.device or torch.device("cpu")
         loaded = set[int]()  # the peers whose shards' gradients are in the codec
         first, second = codec.sizes
@@ -130,7 +130,7 @@ class Compressing:
         ) -> tuple[Tensor | None, bool]:
             """Run one all-reduce of factors. Return its result or None, and whether it includes this peer's input."""
             total = uncompressed._replace(
-                name=f"{uncompressed.name} {label}{RATIO}{exchanges.ratio:g}",
+                name=f"{uncompressed.name} {label}{RATIO}{communicator.ratio:g}",
                 fingerprint=self._fingerprint(uncompressed) if num_flags else uncompressed.fingerprint,
                 size=size + num_flags,
                 fill=partial(fill, write, size),
@@ -138,13 +138,17 @@ class Compressing:
                 dtype=torch.float32,
                 are_factors=True,
             )
-            return exchanges.try_to_add_up(total)
+            return communicator.try_all_reduce(total)
 
-        with Precision(device).restored(autocast=False), exchanges.gain.sheet.on("codec"), ExitStack() as stack:
+        with (
+            Precision(device).restored(autocast=False),
+            communicator.profiler.breakdown.on("codec"),
+            ExitStack() as stack,
+        ):
             stack.callback(codec.unload)
             vector = exchange("first", codec.write_first, first, 0)[0] if first else torch.zeros(0, device="cpu")
             if vector is None:
-                exchanges.next_sum()
+                communicator.next_all_reduce_position()
             else:
                 codec.read_first(vector, device, upload)
                 # The checksum keeps peers with different first results out of the same second all-reduce.
@@ -159,12 +163,12 @@ class Compressing:
                     for each, flag in zip(layout.parameters, vector[second:].tolist(), strict=True)
                 ]
                 codec.read_second(upload(vector, device), targets, is_finite=math.isfinite(vector.sum()))
-        self._lost_at = exchanges.position if vector is None and exchanges.is_exact else ()
+        self._lost_at = communicator.position if vector is None and communicator.is_exact else ()
         if vector is None:
-            if not exchanges.is_exact:
+            if not communicator.is_exact:
                 return False
-            exchanges.drift.see_whole_call()  # if other peers received the result, the weights are resynchronized silently
-            exchanges.gain.add_recomputed(
+            communicator.drift.record_replicated_call()  # if other peers received the result, the weights are resynchronized silently
+            communicator.profiler.add_recomputed(
                 {owner: rows for owner, rows in uncompressed.rows.items() if owner not in loaded}
             )
             compute([*uncompressed.rows])
@@ -172,9 +176,9 @@ class Compressing:
         _add_to_grad(layout.parameters, targets)
         return True
 
-    def _fingerprint(self, uncompressed: Sum) -> Fingerprint:
+    def _fingerprint(self, uncompressed: AllReduceRequest) -> Fingerprint:
         """Return a fingerprint that reports a missed result, unless this peer has since loaded a state or a repair is already due."""
-        needs_repair = self._lost_at > self._exchanges.status.loaded and self._exchanges.drift.source is None
+        needs_repair = self._lost_at > self._communicator.status.loaded and self._communicator.drift.source is None
         return uncompressed.fingerprint._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
 
 

@@ -19,7 +19,7 @@ GRAD: Final[Any] = Tensor.grad
 Gradients: TypeAlias = dict[Tensor, Tensor]
 
 
-class Layout:
+class GradientLayout:
     """The position of each gradient in a flat vector.
 
     The gradients are followed by one flag per parameter, which is positive if the parameter has a gradient.

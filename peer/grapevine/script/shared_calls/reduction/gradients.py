@@ -20,18 +20,18 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import GRADIENTS, STREAMED_BYTES, Division
+from grapevine.protocols.shared_calls.messages import GRADIENTS, STREAMED_BYTES, ShardSizes
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import upload
-from grapevine.script.shared_calls.exchanges import Exchanges, Sum
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.reduction.buckets import Buckets
-from grapevine.script.shared_calls.reduction.compressing import Compressing
-from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
-from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.communicator import AllReduceRequest, Communicator
+from grapevine.script.shared_calls.profile.signatures import CallSignature
+from grapevine.script.shared_calls.reduction.buckets import GradientBuckets
+from grapevine.script.shared_calls.reduction.compressing import GradientCompressor
+from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
+from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
-from grapevine.script.shared_calls.reduction.placeholders import Placeholders
-from grapevine.script.shared_calls.reduction.streaming import Streaming
+from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
+from grapevine.script.shared_calls.reduction.streaming import GradientStreamer
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.system.torch_internals import storage_id, storage_use_count
 
@@ -72,11 +72,11 @@ def _are_held(parameters: Iterable[Tensor]) -> bool:
     return any(found[0] > usual[0] or found[1] > usual[1] for found in map(_references, parameters))
 
 
-class Backward(NamedTuple):
+class BackwardPass(NamedTuple):
     """A sharded backward pass whose gradients are not all-reduced yet.
 
     Attributes:
-        kind: The call signature of its forward pass.
+        signature: The call signature of its forward pass.
         parameters: The parameters that it trains.
         rows: The number of samples in each peer's shard.
         seeds: The gradients with respect to the outputs of the forward pass.
@@ -84,9 +84,9 @@ class Backward(NamedTuple):
         add: Accumulates the gradients of a given peer's shard, computing them if necessary.
     """
 
-    kind: Kind
+    signature: CallSignature
     parameters: Sequence[Tensor]
-    rows: Division
+    rows: ShardSizes
     seeds: Sequence[Tensor]
     num_bytes: int
     add: Callable[[int, Gradients], object]
@@ -103,15 +103,19 @@ class PendingGradients:
     """
 
     def __init__(
-        self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None, placeholders: Placeholders
+        self,
+        communicator: Communicator,
+        group: HostGroup,
+        network: TrustedNetwork | None,
+        placeholders: GradientPlaceholders,
     ) -> None:
         self.placeholders = placeholders
         self.own: Gradients = {}
         self.is_eager = False
-        self.compressing = Compressing(exchanges)
-        self._exchanges = exchanges
-        self._streaming = Streaming(exchanges, group, network)
-        self._passes: list[Backward] = []
+        self.compressing = GradientCompressor(communicator)
+        self._communicator = communicator
+        self._streaming = GradientStreamer(communicator, group, network)
+        self._passes: list[BackwardPass] = []
         self._seconds = 0.0  # the compute time of this peer's shards in the pending passes
         self._last_seconds = 0.0  # the compute time of the last pass
         self._lacks_own = False  # whether an exception invalidated `own`
@@ -121,7 +125,7 @@ class PendingGradients:
     def __bool__(self) -> bool:
         return bool(self._passes)
 
-    def add(self, backward: Backward) -> None:
+    def add(self, backward: BackwardPass) -> None:
         """Record a backward pass whose local gradients are already in `own`."""
         self._passes.append(backward)
         self._has_streamed = False
@@ -129,7 +133,7 @@ class PendingGradients:
             self.placeholders.observe(self._on_grad_access)
 
     def run(
-        self, backward: Backward, compute: Callable[[], object], device: torch.device, *, may_stream: bool
+        self, backward: BackwardPass, compute: Callable[[], object], device: torch.device, *, may_stream: bool
     ) -> float:
         """Run this peer's shard of a backward pass, overlapping it with the all-reduce if possible.
 
@@ -142,18 +146,18 @@ class PendingGradients:
         Returns:
             The compute time on the device, in seconds.
         """
-        exchanges = self._exchanges
+        communicator = self._communicator
         passes = [*self._passes, backward]
         if backward.parameters:
             self._streaming.num_passes += 1
-        may_stream = may_stream and not exchanges.ratio and self._streaming.is_last_pass(device)
-        if not exchanges.is_exact:
+        may_stream = may_stream and not communicator.ratio and self._streaming.is_last_pass(device)
+        if not communicator.is_exact:
             if backward.parameters:
                 self.add(backward)
-                if may_stream and backward.kind.costs.trained_bytes > STREAMED_BYTES:
+                if may_stream and backward.signature.costs.trained_bytes > STREAMED_BYTES:
                     self._skip_all_reduce()
             return 0.0
-        with exchanges.inside():
+        with communicator.inside():
             self._restore_local_gradients()
             opened = None
             # Overlap only if this pass covers all pending parameters. Another thread could be writing the gradients of the others.
@@ -168,15 +172,15 @@ class PendingGradients:
             launched_at = time.monotonic()
             try:
                 with (
-                    opened.watching() if isinstance(opened, Buckets) else nullcontext(),
-                    exchanges.gain.sheet.on("shards"),
+                    opened.watching() if isinstance(opened, GradientBuckets) else nullcontext(),
+                    communicator.profiler.breakdown.on("shards"),
                 ):
                     compute()
             except BaseException:  # the script may continue, and `own` holds partial gradients of this pass
                 self.own.clear()
                 self._lacks_own = bool(self._passes)
                 raise
-            with exchanges.gain.sheet.on("shards"):
+            with communicator.profiler.breakdown.on("shards"):
                 stopwatch.stop()
             launching = time.monotonic() - launched_at
             if backward.parameters:
@@ -187,8 +191,8 @@ class PendingGradients:
                 and opened is not None
                 and self._streaming.finish(opened, layout, self.own, lambda: stopwatch.seconds() - launching)
             )
-            with exchanges.gain.sheet.on("shards"):
-                seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
+            with communicator.profiler.breakdown.on("shards"):
+                seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, GradientBuckets) else 0.0)
             self._seconds += seconds
             self._last_seconds = seconds
             if is_reduced and layout is not None:
@@ -200,12 +204,12 @@ class PendingGradients:
         if self._lacks_own:
             self.own.clear()
             for one in self._passes:
-                one.add(self._exchanges.slot, self.own)
+                one.add(self._communicator.slot, self.own)
             self._lacks_own = False
 
     def step(self) -> None:
         """All-reduce the pending gradients before an optimizer step."""
-        self.add_up()
+        self.all_reduce()
         self._streaming.step()
 
     def add_zeros(self, parameters: Sequence[Tensor]) -> None:
@@ -214,20 +218,20 @@ class PendingGradients:
 
     def _on_grad_access(self) -> None:
         """All-reduce when the script accesses `.grad`. Accesses by Grapevine or the compiler do not count."""
-        if not torch.compiler.is_compiling() and self._exchanges.is_outside():
-            self.add_up()
+        if not torch.compiler.is_compiling() and self._communicator.is_in_script_code():
+            self.all_reduce()
 
     def after_backward(self) -> None:
         """All-reduce immediately if the script could read the gradients without being intercepted."""
         if not self._passes:
             return
-        if self.is_eager or (self._exchanges.is_exact and _are_held(self._passes[-1].parameters)):
-            self.add_up()
+        if self.is_eager or (self._communicator.is_exact and _are_held(self._passes[-1].parameters)):
+            self.all_reduce()
 
     def limit(self) -> None:
         """All-reduce early if the retained passes exceed `MAX_PASSES` or `MAX_BYTES`."""
         if len(self._passes) >= MAX_PASSES or sum(each.num_bytes for each in self._passes) > MAX_BYTES:
-            self.add_up()
+            self.all_reduce()
 
     def discard(self) -> None:
         """Drop the pending passes and their local gradients."""
@@ -238,18 +242,18 @@ class PendingGradients:
         self._seconds = 0.0
         self._lacks_own = False
 
-    def add_up(self) -> None:
+    def all_reduce(self) -> None:
         """All-reduce the gradients of all passes so far, and add them to `.grad`."""
         if not self._passes:
             return
-        exchanges = self._exchanges
-        if not exchanges.is_exact:
+        communicator = self._communicator
+        if not communicator.is_exact:
             self._skip_all_reduce()
             return
-        largest = max((one.kind.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
+        largest = max((one.signature.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
         with (
-            exchanges.gain.sheet.also_in(largest.laps.accounts),
-            exchanges.inside(),
+            communicator.profiler.breakdown.also_record_in(largest.call_timer.accounts),
+            communicator.inside(),
             torch.inference_mode(False),
             torch.no_grad(),
         ):
@@ -258,7 +262,9 @@ class PendingGradients:
                 layout = _layout_of(self._passes)
                 total = self._describe_all_reduce(self._passes, layout, self._seconds)
                 if (codec := self.compressing.codec_for(layout)) is not None:
-                    if not self.compressing.add_up(codec, total, layout, self.own, self._make_compute(self._passes)):
+                    if not self.compressing.all_reduce(
+                        codec, total, layout, self.own, self._make_compute(self._passes)
+                    ):
                         self.add_zeros(layout.parameters)
                     self._record_all_reduce(layout, num_bytes=4 * sum(codec.sizes))
                     return
@@ -266,7 +272,7 @@ class PendingGradients:
                 if opened is not None and self._streaming.finish(opened, layout, self.own):
                     self._record_all_reduce(layout)
                     return
-                if (vector := exchanges.add_up(total)) is None:
+                if (vector := communicator.all_reduce(total)) is None:
                     self.add_zeros(layout.parameters)
                 else:
                     flags = layout.flags(vector).tolist()
@@ -279,13 +285,13 @@ class PendingGradients:
 
     def _skip_all_reduce(self) -> None:
         """Skip the all-reduce during a fast-forward, and assign placeholders. Later all-reduces keep their positions in the log."""
-        exchanges = self._exchanges
+        communicator = self._communicator
         passes = self._passes
         self.discard()
-        exchanges.next_sum()
-        codec = self.compressing.codec_for(_layout_of(passes)) if exchanges.ratio else None
+        communicator.next_all_reduce_position()
+        codec = self.compressing.codec_for(_layout_of(passes)) if communicator.ratio else None
         if codec is not None and codec.sizes[0]:
-            exchanges.next_sum()
+            communicator.next_all_reduce_position()
         for one in passes:
             self.add_zeros(one.parameters)
 
@@ -296,8 +302,8 @@ class PendingGradients:
         if self._last_upload is not None:
             stopwatch, counted = self._last_upload
             queued = max(stopwatch.seconds() - counted, 0.0)
-            self._exchanges.gain.add("uploading", queued)
-            self._exchanges.gain.sheet.queue("sharing upload", queued)
+            self._communicator.profiler.add("uploading", queued)
+            self._communicator.profiler.breakdown.queue("sharing upload", queued)
         began = time.monotonic()
         stopwatch = Stopwatch(device)
         vector = upload(vector, device)
@@ -305,25 +311,27 @@ class PendingGradients:
         self._last_upload = stopwatch, time.monotonic() - began
         return vector
 
-    def _make_compute(self, passes: Sequence[Backward]) -> Callable[[Sequence[int]], None]:
+    def _make_compute(self, passes: Sequence[BackwardPass]) -> Callable[[Sequence[int]], None]:
         """Return a function that fills `own` with the gradients of the given peers' shards, reusing those already computed."""
         gradients = self.own
         participants = {machine for one in passes for machine in one.rows}
-        done = {self._exchanges.slot} & participants
+        done = {self._communicator.slot} & participants
 
         def compute(machines: Sequence[int]) -> None:
             if not done <= set(machines):
                 done.clear()
                 gradients.clear()
             for machine in sorted(set(machines) - done):
-                with self._exchanges.gain.sheet.on("shards again"):
+                with self._communicator.profiler.breakdown.on("shards again"):
                     for one in passes:
                         one.add(machine, gradients)
                 done.add(machine)
 
         return compute
 
-    def _describe_all_reduce(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
+    def _describe_all_reduce(
+        self, passes: Sequence[BackwardPass], layout: GradientLayout, seconds: float
+    ) -> AllReduceRequest:
         """Describe the all-reduce of these passes."""
         rows = Counter[int]()
         gradients = self.own
@@ -341,15 +349,15 @@ class PendingGradients:
                 vector.copy_(flat)
             layout.write_flags(gradients, vector)
 
-        name = f"{GRADIENTS} {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
-        digest = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
+        name = f"{GRADIENTS} {number_of([(one.signature.number, one.rows) for one in passes], layout.stops)}"
+        digest = fingerprint(self._communicator.settings, (), [seed for one in passes for seed in one.seeds])
         division = dict(sorted(rows.items()))
-        kind = passes[0].kind.number
+        signature = passes[0].signature.number
         num_flags = len(layout.parameters)
-        return Sum(
+        return AllReduceRequest(
             name,
-            kind,
-            self._exchanges.drift.widen(digest),
+            signature,
+            self._communicator.drift.widen(digest),
             division,
             layout.size,
             fill,
@@ -359,17 +367,17 @@ class PendingGradients:
             layout.dtype,
         )
 
-    def _record_all_reduce(self, layout: Layout, num_bytes: int = 0) -> None:
+    def _record_all_reduce(self, layout: GradientLayout, num_bytes: int = 0) -> None:
         """Record a completed all-reduce, and drop its passes. `num_bytes` is the size of the factors if it was compressed."""
         passes = self._passes
         num_bytes = num_bytes or layout.size * layout.dtype.itemsize
-        self._exchanges.drift.see_sum(layout.parameters)
+        self._communicator.drift.record_all_reduce(layout.parameters)
         for one in passes:
-            one.kind.costs.num_sums += 1 / len(passes)
-            one.kind.costs.gradient_bytes += num_bytes / len(passes)
+            one.signature.costs.num_sums += 1 / len(passes)
+            one.signature.costs.gradient_bytes += num_bytes / len(passes)
         self.discard()
 
 
-def _layout_of(passes: Sequence[Backward]) -> Layout:
+def _layout_of(passes: Sequence[BackwardPass]) -> GradientLayout:
     """Return the layout for the distinct parameters of these passes."""
-    return Layout(list({id(each): each for one in passes for each in one.parameters}.values()))
+    return GradientLayout(list({id(each): each for one in passes for each in one.parameters}.values()))

@@ -62,11 +62,11 @@ class BaseGroup(ABC):
         """Mark the group as failed, and abort its collectives."""
 
     def all_reduce(self, tensor: Tensor) -> Any:
-        """Start an in-place all-reduce, and return its `Work` handle. Raises GroupFailed."""
+        """Start an in-place all-reduce, and return its `ShardableCall` handle. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.allreduce([tensor]))
 
     def broadcast(self, tensor: Tensor) -> Any:
-        """Start a broadcast from the node leader, and return its `Work` handle. Raises GroupFailed."""
+        """Start a broadcast from the node leader, and return its `ShardableCall` handle. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.broadcast([tensor]))
 
     def wait(self, work: Any, seconds: float) -> None:
@@ -104,7 +104,7 @@ class BaseGroup(ABC):
             self._backend.abort()
 
 
-class Group(BaseGroup):
+class HostGroup(BaseGroup):
     """The process group of one host.
 
     Args:

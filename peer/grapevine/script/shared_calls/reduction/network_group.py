@@ -31,9 +31,9 @@ from grapevine.system.own_process import print_notice
 #: The number of all-reduces between a failure and the next attempt doubles up to this limit.
 MAX_BACKOFF: Final = 1024
 #: A group that has completed this number of all-reduces resets the backoff.
-STABLE_SUMS: Final = 32
+STABLE_ALL_REDUCES: Final = 32
 #: A healthy group is ready after at most this number of all-reduces.
-RENDEZVOUS_SUMS: Final = 3
+RENDEZVOUS_ALL_REDUCES: Final = 3
 #: How long the end of the script waits for the release of the backend.
 RELEASE_SECONDS: Final = 1.0
 
@@ -164,7 +164,7 @@ class TrustedNetwork:
             print_notice(
                 f"warning: torch.distributed failed ({group.error}); gradients use gRPC until the peers reconnect"
             )
-            self._num_to_skip = 0 if group.num_sums >= STABLE_SUMS else self._backoff
+            self._num_to_skip = 0 if group.num_sums >= STABLE_ALL_REDUCES else self._backoff
             self._backoff = min(2 * self._num_to_skip + 1, MAX_BACKOFF)
             self._group = group = None
         offer = GroupOffer(device.type if has_backend(device) else "", self._address().rpartition(":")[0])
@@ -192,7 +192,7 @@ class TrustedNetwork:
     @property
     def is_ready_soon(self) -> bool:
         """Whether a rendezvous has just begun."""
-        return 0 < self._num_plans <= RENDEZVOUS_SUMS
+        return 0 < self._num_plans <= RENDEZVOUS_ALL_REDUCES
 
     def close(self) -> None:
         """Close the group, and wait briefly for its backend to be released."""

@@ -50,7 +50,7 @@ class _Zeros:
         return version_of(self.tensor) - self.version, getrefcount(self.tensor), storage_use_count(self.memory)
 
 
-class Placeholders:
+class GradientPlaceholders:
     """Allocates zero gradients lazily, and reports accesses to `.grad` to an observer.
 
     `Parameter.grad` is replaced by a property while an allocation is deferred or an observer is set.

@@ -13,13 +13,13 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from grapevine.script.patching import Method, patched, replaced_code
-from grapevine.script.shared_calls.reduction.placeholders import Placeholders
+from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.system.torch_internals import RUN_BACKWARD, UNSCALE_GRADIENTS
 
 
 @contextmanager
-def gradient_shortcuts(zeros: Placeholders) -> Iterator[None]:
+def gradient_shortcuts(zeros: GradientPlaceholders) -> Iterator[None]:
     """Patch gradient clipping, unscaling, `zero_grad` and the autograd entry point for the duration of a `with` block."""
 
     def replace(shortcut: Method) -> Callable[[Method], Method]:
@@ -47,7 +47,7 @@ def gradient_shortcuts(zeros: Placeholders) -> Iterator[None]:
         yield
 
 
-def _clip_norm(zeros: Placeholders, original: Method, parameters: Any, *args: Any, **options: Any) -> Any:
+def _clip_norm(zeros: GradientPlaceholders, original: Method, parameters: Any, *args: Any, **options: Any) -> Any:
     """Run `clip_grad_norm_` without allocating every deferred placeholder."""
     parameters = _as_list(parameters)
     # One placeholder of each type gives the norm its usual type and device.
@@ -56,7 +56,7 @@ def _clip_norm(zeros: Placeholders, original: Method, parameters: Any, *args: An
     return original(list(chosen.values()), *args, **options)
 
 
-def _norm(zeros: Placeholders, original: Method, tensors: Any, *args: Any, **options: Any) -> Any:
+def _norm(zeros: GradientPlaceholders, original: Method, tensors: Any, *args: Any, **options: Any) -> Any:
     """Run `get_total_norm` with one zero per dtype in place of the placeholders."""
     tensors = _as_list(tensors)
     others = [each for each in tensors if not zeros.is_zero(each)]
@@ -65,14 +65,14 @@ def _norm(zeros: Placeholders, original: Method, tensors: Any, *args: Any, **opt
     return original(others, *args, **options)
 
 
-def _clip(zeros: Placeholders, original: Method, parameters: Any, *args: Any, **options: Any) -> None:
+def _clip(zeros: GradientPlaceholders, original: Method, parameters: Any, *args: Any, **options: Any) -> None:
     """Clip only the gradients that are not placeholders."""
     if others := zeros.split(_as_list(parameters))[1]:
         original(others, *args, **options)
 
 
 def _unscale(
-    zeros: Placeholders, original: Method, scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any
+    zeros: GradientPlaceholders, original: Method, scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any
 ) -> Any:
     """Unscale the gradients that are not placeholders, and return for each device whether one overflowed."""
     parameters = parameters_of(optimizer)
@@ -85,7 +85,7 @@ def _unscale(
     return {device: torch.zeros((), dtype=torch.float32, device=device) for device in devices} | found
 
 
-def _zero_grad(zeros: Placeholders, original: Method, owner: Any, set_to_none: bool = True) -> None:
+def _zero_grad(zeros: GradientPlaceholders, original: Method, owner: Any, set_to_none: bool = True) -> None:
     """Run `zero_grad` without writing to placeholders, which are zero already."""
     parameters = list(owner.parameters()) if isinstance(owner, nn.Module) else parameters_of(owner)
     if set_to_none:
@@ -99,7 +99,7 @@ def _zero_grad(zeros: Placeholders, original: Method, owner: Any, set_to_none: b
             zeros.remember(each)
 
 
-def _run_backward(zeros: Placeholders, original: Method, *args: Any, **options: Any) -> Any:
+def _run_backward(zeros: GradientPlaceholders, original: Method, *args: Any, **options: Any) -> Any:
     """Run autograd with the parameters in `inputs` as additional roots that have zero gradients.
 
     A skipped forward pass has no graph edges to its parameters, so `backward` and `autograd.grad` would not reach them otherwise.

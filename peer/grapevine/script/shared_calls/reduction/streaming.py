@@ -14,10 +14,10 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import GroupPlan, Role
 from grapevine.script.devices.staging import Staging
-from grapevine.script.shared_calls.exchanges import Exchanges, Stream, Sum
-from grapevine.script.shared_calls.reduction.buckets import MAX_BYTES, Buckets
-from grapevine.script.shared_calls.reduction.gradient_layout import Gradients, Layout
-from grapevine.script.shared_calls.reduction.group import START_SECONDS, Group
+from grapevine.script.shared_calls.communicator import AllReduceRequest, Communicator, StreamedAllReduce
+from grapevine.script.shared_calls.reduction.buckets import MAX_BYTES, GradientBuckets
+from grapevine.script.shared_calls.reduction.gradient_layout import GradientLayout, Gradients
+from grapevine.script.shared_calls.reduction.group import START_SECONDS, HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.training.devices import has_streams
 
@@ -30,16 +30,16 @@ MIN_RATE: Final = 5e6
 NUM_NAMES: Final = 64
 
 
-class Streaming:
+class GradientStreamer:
     """Predicts the last backward pass of a step, and sets up bucketed all-reduces.
 
     Attributes:
         num_passes: The number of backward passes in the current step so far. The caller increments it.
     """
 
-    def __init__(self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None) -> None:
+    def __init__(self, communicator: Communicator, group: HostGroup, network: TrustedNetwork | None) -> None:
         self.num_passes = 0
-        self._exchanges = exchanges
+        self._communicator = communicator
         self._group = group
         self._network = network
         self._last_passes = deque([0, 0], maxlen=2)  # the number of backward passes in each of the last two steps
@@ -58,7 +58,7 @@ class Streaming:
         is_usual = self._last_passes.count(self.num_passes) == 2
         return is_usual and self._may_overlap and (device.type == "cpu" or has_streams(device))
 
-    def open(self, layout: Layout, total: Sum) -> Buckets | Stream | None:
+    def open(self, layout: GradientLayout, total: AllReduceRequest) -> GradientBuckets | StreamedAllReduce | None:
         """Start a bucketed all-reduce.
 
         Returns:
@@ -70,20 +70,20 @@ class Streaming:
         has_memory = True
         offer = None if self._network is None else self._network.offer(layout.device)
         has_group = bool(group_size) or (offer is not None and offer.state == "ready")
-        if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
+        if self._communicator.slot in total.rows and (group_size or layout.device.type != "cpu"):
             try:  # a process group accumulates in the vector's dtype, so it gets float32
                 flat = torch.empty(
                     layout.size, dtype=torch.float32 if has_group else layout.dtype, device=layout.device
                 )
             except torch.OutOfMemoryError:
                 self._may_overlap = has_memory = False
-        opened = self._exchanges.open_stream(
+        opened = self._communicator.open_stream(
             total, group_size, takes_part=has_memory, offer=offer, on_group=partial(self._follow, layout.device)
         )
         if opened is None:
             return None
         # The backward pass does not wait for the leader's answer, unless a group of processes depends on it.
-        is_sender = self._exchanges.slot in total.rows and has_memory and not has_group
+        is_sender = self._communicator.slot in total.rows and has_memory and not has_group
         role: Role | None = "vector" if is_sender else opened.role()
         if not role:
             return opened
@@ -97,18 +97,20 @@ class Streaming:
                 flat = selected.buffer(layout.size)
                 patience = GROUP_SECONDS + GROUP_FACTOR * total.seconds
             selected.patience = patience + min(4 * layout.size, MAX_BYTES) / MIN_RATE
-            return Buckets(layout, role, self._exchanges.link, opened, flat, None, selected, selected.patience)
+            return GradientBuckets(
+                layout, role, self._communicator.link, opened, flat, None, selected, selected.patience
+            )
         staging = self._staging_for(layout.device, role, opened.vector)
         group = None if role == "vector" else self._group
-        return Buckets(layout, role, self._exchanges.link, opened, flat, staging, group, patience)
+        return GradientBuckets(layout, role, self._communicator.link, opened, flat, staging, group, patience)
 
     def _follow(self, device: torch.device, plan: GroupPlan) -> None:
         """Join the multi-host process group that the leader announced."""
         if self._network is not None:  # without --trusted-network, no message can make this process listen
-            self._network.follow(plan, self._exchanges.slot, device)
+            self._network.follow(plan, self._communicator.slot, device)
             if self._network.is_ready_soon:  # the speed of gRPC must not decide whether sharding pays
-                for kind in self._exchanges.gain.kinds:
-                    kind.costs.laps.skip()
+                for kind in self._communicator.profiler.signatures:
+                    kind.costs.call_timer.skip()
 
     def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
         """Return pinned memory for transfers to and from the daemon, or None if this device or role needs none."""
@@ -120,7 +122,11 @@ class Streaming:
         return self._staging
 
     def finish(
-        self, opened: Buckets | Stream, layout: Layout, gradients: Gradients, queued: Callable[[], float] = float
+        self,
+        opened: GradientBuckets | StreamedAllReduce,
+        layout: GradientLayout,
+        gradients: Gradients,
+        queued: Callable[[], float] = float,
     ) -> bool:
         """Complete a bucketed all-reduce, and add its result to `.grad`.
 
@@ -134,16 +140,16 @@ class Streaming:
             Whether the all-reduce succeeded with a finite result.
         """
         with torch.no_grad():
-            stream = opened if isinstance(opened, Stream) else opened.stream
-            if isinstance(opened, Stream) or not stream.role():
+            stream = opened if isinstance(opened, StreamedAllReduce) else opened.stream
+            if isinstance(opened, StreamedAllReduce) or not stream.role():
                 is_reduced = stream.role() is not None and math.isfinite(stream.vector.sum())
                 if is_reduced:
                     layout.add_to_grad(stream.vector, layout.flags(stream.vector).tolist(), gradients)
                 return is_reduced
-            with opened.aborting(), self._exchanges.gain.sheet.on("link gradients"):
+            with opened.abort_on_error(), self._communicator.profiler.breakdown.on("link gradients"):
                 is_reduced = opened.finish(gradients)
-                self._exchanges.gain.sheet.divert("shards", queued())
-        self._exchanges.met_at = time.monotonic()
-        if opened.is_spoiled:
+                self._communicator.profiler.breakdown.divert("shards", queued())
+        self._communicator.last_exchange_at = time.monotonic()
+        if opened.sent_stale_gradient:
             self._may_overlap = False
         return is_reduced

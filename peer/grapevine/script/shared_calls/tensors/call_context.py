@@ -28,7 +28,7 @@ KNOWN_PACKAGES: Final = {"torch", "transformers", "peft", "accelerate"}
 
 
 @contextmanager
-def own_random(device: torch.device, seed: int) -> Iterator[None]:
+def seeded_rng(device: torch.device, seed: int) -> Iterator[None]:
     """Draw random numbers from this seed inside a `with` block, and leave the generators of the script as they were."""
     before = torch.get_rng_state()
     torch.default_generator.manual_seed(seed)
@@ -96,7 +96,7 @@ def has_hooks(layers: Sequence[nn.Module], parameters: Sequence[Tensor]) -> bool
     return any(map(any, map(gradient_hooks_of, parameters)))
 
 
-def statistics_of(layers: Sequence[nn.Module]) -> list[Tensor]:
+def running_statistics(layers: Sequence[nn.Module]) -> list[Tensor]:
     """Return the running statistics that the normalization layers update in a forward pass."""
     norms = (layer for layer in layers if isinstance(layer, NormBase) and layer.training)
     return [buffer for layer in norms for buffer in own_buffers(layer).values() if buffer is not None]

@@ -35,7 +35,7 @@ def _nodes(results: Iterable[Tensor], ends: Collection[Any]) -> list[Any]:
     return nodes
 
 
-def uses_foreign(
+def reaches_outside_graph(
     results: Sequence[Tensor], own: Sequence[Tensor], first: int, is_new: Callable[[Tensor], bool]
 ) -> bool:
     """Return whether gradients would flow to a tensor from outside the forward pass, such as a stored hidden state.
@@ -56,7 +56,7 @@ def uses_foreign(
     return False
 
 
-def twins_of(results: Sequence[Tensor]) -> dict[int, int]:
+def duplicate_outputs(results: Sequence[Tensor]) -> dict[int, int]:
     """Map the index of each repeated output tensor to the index of its first occurrence."""
     firsts = {id(each): number for number, each in reversed([*enumerate(results)])}
     return {number: firsts[id(each)] for number, each in enumerate(results) if firsts[id(each)] != number}

@@ -15,7 +15,7 @@ from grapevine.system.torch_internals import own_children, own_parameters
 _requires_grad = attrgetter("requires_grad")
 
 
-class Inventory:
+class ModuleInventory:
     """The current contents of a module. It does not keep the module itself alive.
 
     Attributes:
@@ -37,7 +37,7 @@ class Inventory:
         self.is_functional = not all(isinstance(each, nn.Parameter) for each in self.parameters)  # `functional_call`
 
 
-class ReusableInventory(Inventory):
+class ReusableInventory(ModuleInventory):
     """An inventory that can cheaply check whether it is still up to date."""
 
     def __init__(self, module: nn.Module) -> None:

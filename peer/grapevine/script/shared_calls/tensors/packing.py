@@ -28,7 +28,7 @@ FEW: Final = 16
 CACHED_BYTES: Final = 1 << 12
 
 
-class Packed(NamedTuple):
+class PackedResult(NamedTuple):
     """One output tensor of a shard, as it is sent and logged.
 
     Attributes:
@@ -54,9 +54,9 @@ ADDED: Final = -1
 SAME: Final = -2
 
 
-def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 1.0) -> Packed:
-    """Return a tensor as a `Packed`, which includes its values only if `travels` is set."""
-    return Packed(
+def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 1.0) -> PackedResult:
+    """Return a tensor as a `PackedResult`, which includes its values only if `travels` is set."""
+    return PackedResult(
         tensor.dtype,
         tuple(tensor.shape),
         tensor.requires_grad,
@@ -67,7 +67,7 @@ def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 
     )
 
 
-def travelling(sizes: Sequence[int], in_objects: Collection[int], *, is_training: bool) -> list[bool]:
+def select_eager_outputs(sizes: Sequence[int], in_objects: Collection[int], *, is_training: bool) -> list[bool]:
     """Return for each output whether it is small enough to be sent with its forward pass.
 
     Args:
@@ -88,7 +88,7 @@ def travelling(sizes: Sequence[int], in_objects: Collection[int], *, is_training
     return chosen
 
 
-def on_host(results: Sequence[Packed]) -> list[Packed]:
+def on_host(results: Sequence[PackedResult]) -> list[PackedResult]:
     """Return the results with their values on the CPU."""
     values = [each.value for each in results if each.value is not None]
     if all(each.is_cpu for each in values):
@@ -97,7 +97,7 @@ def on_host(results: Sequence[Packed]) -> list[Packed]:
     return [each if each.value is None else each._replace(value=next(fetched)) for each in results]
 
 
-def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
+def pack(results: Sequence[PackedResult], extra: Any = None) -> bytes:
     """Serialize outputs, along with any JSON value in `extra`.
 
     There are three sections: a JSON header, the small tensors and the large tensors. A full log drops the last one.
@@ -114,7 +114,7 @@ def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
     return join([json.dumps([rows, extra]).encode(), b"".join(small), b"".join(large)])
 
 
-def unpack(data: bytes) -> tuple[list[Packed], Any]:
+def unpack(data: bytes) -> tuple[list[PackedResult], Any]:
     """Return the outputs and the extra value that `pack` serialized.
 
     Raises:
@@ -136,13 +136,13 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
                 content = bytearray(values[section][start : starts[section]])
                 flat = torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)
                 value = flat.view(each.shape)
-            results.append(Packed(*each[:-1], value))
+            results.append(PackedResult(*each[:-1], value))
     except (TypeError, AttributeError, RuntimeError, RecursionError):
         raise ValueError("invalid results") from None
     return results, copy.deepcopy(extra) if isinstance(extra, list) else extra
 
 
-def _read_header(header: bytes) -> tuple[list[Packed], Any]:
+def _read_header(header: bytes) -> tuple[list[PackedResult], Any]:
     """Parse and validate a header. Return the outputs without their values, and the extra value."""
     rows, extra = json.loads(header)
     results = []
@@ -151,7 +151,9 @@ def _read_header(header: bytes) -> tuple[list[Packed], Any]:
         if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):
             raise ValueError("invalid results")
         results.append(
-            Packed(dtype, tuple(map(int, shape)), bool(requires_grad), int(dim), float(weight), bool(travels), None)
+            PackedResult(
+                dtype, tuple(map(int, shape)), bool(requires_grad), int(dim), float(weight), bool(travels), None
+            )
         )
     return results, extra
 

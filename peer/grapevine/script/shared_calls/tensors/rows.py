@@ -34,7 +34,7 @@ def slice_samples(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
     )
 
 
-def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list[Any]:
+def slice_arguments(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list[Any]:
     """Return the flattened arguments for some samples. Batch-first tensors keep their memory format.
 
     Args:

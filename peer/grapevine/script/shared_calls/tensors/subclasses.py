@@ -24,7 +24,7 @@ MAX_DEPTH: Final = 16
 _IMMUTABLE: Final = (*PLAIN, type, PurePath, numpy.generic, numpy.dtype)
 
 
-class Opaque(Exception):
+class OpaqueValue(Exception):
     """A value contains an object that Grapevine can't flatten or copy."""
 
 
@@ -53,7 +53,7 @@ class Metadata(NamedTuple):
             with as_plain_tensors():
                 is_supported = has_plain_values(tensor) and _is_dense(tensor)
                 return cls(type(tensor), _copy(originals) if is_supported else None, originals)
-        except Opaque:
+        except OpaqueValue:
             return cls(type(tensor), None, originals)
 
     def wrap(self, plain: Tensor) -> Tensor:
@@ -78,7 +78,7 @@ class Metadata(NamedTuple):
             return self.cls.__name__, *sorted(_varying(self.attributes, tensor.shape[:1], ""))
 
 
-class Source(NamedTuple):
+class AttributeSource(NamedTuple):
     """The argument whose attribute a result has.
 
     Attributes:
@@ -91,7 +91,7 @@ class Source(NamedTuple):
 
 
 class ResultType(NamedTuple):
-    """How to restore the class and the attributes of a result. Each attribute has a `Source` or a constant value."""
+    """How to restore the class and the attributes of a result. Each attribute has a `AttributeSource` or a constant value."""
 
     cls: type[Tensor]
     attributes: dict[str, Any]
@@ -101,17 +101,17 @@ class ResultType(NamedTuple):
         """Find the source of each attribute of an output.
 
         Raises:
-            Opaque: If an attribute is neither a constant nor that of an argument.
+            OpaqueValue: If an attribute is neither a constant nor that of an argument.
         """
         if result.attributes is None:
-            raise Opaque
+            raise OpaqueValue
         with as_plain_tensors():
             return cls(result.cls, {name: _origin(name, value, arguments) for name, value in result.originals.items()})
 
     def restore(self, tensor: Tensor, arguments: Mapping[int, Metadata]) -> None:
         """Change a new plain tensor in place. Hooks on an alias would miss the gradients that flow from other results."""
         for name, value in self.attributes.items():
-            if isinstance(value, Source):
+            if isinstance(value, AttributeSource):
                 source = arguments[value.place]
                 assert source.attributes is not None
                 with as_plain_tensors():
@@ -147,19 +147,19 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _origin(name: str, value: Any, arguments: Mapping[int, Metadata]) -> Any:
-    """Return the `Source` of an output's attribute, or its value if it is a constant. Raises Opaque otherwise."""
+    """Return the `AttributeSource` of an output's attribute, or its value if it is a constant. Raises OpaqueValue otherwise."""
     for place, argument in arguments.items():
         if argument.attributes is not None and name in argument.attributes:
             is_shared = value is argument.originals[name]
             if is_shared or _are_equal(value, argument.attributes[name]):
-                return Source(place, is_shared and not isinstance(value, _IMMUTABLE))
+                return AttributeSource(place, is_shared and not isinstance(value, _IMMUTABLE))
     if not isinstance(value, PLAIN):
-        raise Opaque
+        raise OpaqueValue
     return value
 
 
 def _copy(value: Any, depth: int = 0) -> Any:
-    """Return a deep copy. Raises Opaque for objects whose changes could pass unnoticed, and for tensors that need gradients."""
+    """Return a deep copy. Raises OpaqueValue for objects whose changes could pass unnoticed, and for tensors that need gradients."""
     if isinstance(value, _IMMUTABLE):
         return value
     if depth < MAX_DEPTH and type(value) is dict:
@@ -170,7 +170,7 @@ def _copy(value: Any, depth: int = 0) -> Any:
         return value.copy()
     if type(value) is Tensor and _is_dense(value) and not value.requires_grad:
         return value.clone()
-    raise Opaque
+    raise OpaqueValue
 
 
 def _are_equal(a: Any, b: Any) -> bool:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from grapevine.script.shared_calls.tensors.subclasses import PLAIN as PLAIN
 from grapevine.script.shared_calls.tensors.subclasses import Metadata, ResultType, plain_alias
-from grapevine.script.shared_calls.tensors.subclasses import Opaque as Opaque
+from grapevine.script.shared_calls.tensors.subclasses import OpaqueValue as OpaqueValue
 from grapevine.system.torch_internals import TREE_NODES
 
 #: Deeper or larger values are not flattened.
@@ -22,7 +22,7 @@ MAX_LEAVES: Final = 4096
 Build = Callable[[Iterator[Any]], Any]
 
 
-class Tree(NamedTuple):
+class FlatTree(NamedTuple):
     """A flattened nested value.
 
     Attributes:
@@ -46,7 +46,7 @@ class Tree(NamedTuple):
         return self.builder(iter(leaves))
 
 
-def take_apart(value: Any, *, objects: bool = False) -> Tree:
+def flatten_tree(value: Any, *, objects: bool = False) -> FlatTree:
     """Flatten a nested value.
 
     Args:
@@ -54,7 +54,7 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
         objects: Whether to also flatten objects other than containers and data classes.
 
     Raises:
-        Opaque: If the value is too deep or too large, or contains an unsupported object.
+        OpaqueValue: If the value is too deep or too large, or contains an unsupported object.
     """
     leaves: list[Any] = []
     shape: list[object] = []
@@ -68,7 +68,7 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
             leaves.append(node)
             return next
         if depth > MAX_DEPTH or len(leaves) > MAX_LEAVES:
-            raise Opaque
+            raise OpaqueValue
         children, keys, make, is_object = _children(node, objects)
         shape.append((type(node).__name__, len(leaves), keys))
         if isinstance(node, list | tuple) and depth > 1 and not any(isinstance(child, Tensor) for child in children):
@@ -82,11 +82,11 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
         del visit  # it refers to itself, which would keep the leaves alive until a garbage collection
     candidates = ((place, Metadata.of(leaf)) for place, leaf in enumerate(leaves) if isinstance(leaf, Tensor))
     metadata = {place: found for place, found in candidates if found is not None}
-    return Tree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder, metadata)
+    return FlatTree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder, metadata)
 
 
 def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable[[list[Any]], Any], bool]:
-    """Return a container's values, their keys, a function that rebuilds it, and whether it is an arbitrary object. Raises Opaque."""
+    """Return a container's values, their keys, a function that rebuilds it, and whether it is an arbitrary object. Raises OpaqueValue."""
     kind = type(node)
     if kind in (tuple, list):
         return node, len(node), kind, False
@@ -103,13 +103,13 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
     if not (is_data or objects) or is_unsupported or not hasattr(node, "__dict__"):
         if objects and isinstance(node, type):
             return (), node.__name__, lambda _: node, True
-        raise Opaque
+        raise OpaqueValue
     # A tokenizer's `BatchEncoding` holds a list of opaque objects beside its tensors.
     names = ("data",) if isinstance(node, UserDict) else tuple(vars(node))
     try:
         empty = copy.copy(node)
     except (TypeError, RecursionError):
-        raise Opaque from None
+        raise OpaqueValue from None
     vars(empty).update(dict.fromkeys(names, {}))  # noqa: RUF024
 
     def make(values: list[Any]) -> Any:
@@ -120,7 +120,7 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
     return [vars(node)[name] for name in names], names, make, not is_data
 
 
-def unwrapped(arguments: Tree) -> Tree | None:
+def unwrapped(arguments: FlatTree) -> FlatTree | None:
     """Return a tree whose leaves are plain tensors, and that builds them with their classes and attributes. None if that is impossible."""
     metadata = arguments.metadata
     builder = arguments.builder
@@ -136,7 +136,7 @@ def unwrapped(arguments: Tree) -> Tree | None:
     return arguments._replace(leaves=leaves, builder=build)
 
 
-class Form(NamedTuple):
+class OutputStructure(NamedTuple):
     """The structure of a forward pass's output: everything except the contents of its tensors.
 
     Attributes:
@@ -144,15 +144,15 @@ class Form(NamedTuple):
         places: The indices of these leaves.
     """
 
-    tree: Tree
+    tree: FlatTree
     places: tuple[int, ...]
 
     @classmethod
-    def of(cls, tree: Tree, arguments: Tree) -> Form:
+    def of(cls, tree: FlatTree, arguments: FlatTree) -> OutputStructure:
         """Return the structure of a flattened output.
 
         Raises:
-            Opaque: If a tensor can't be restored from its values and the arguments.
+            OpaqueValue: If a tensor can't be restored from its values and the arguments.
         """
         places = tuple(number for number, leaf in enumerate(tree.leaves) if isinstance(leaf, Tensor))
         leaves = [Tensor if isinstance(leaf, Tensor) else leaf for leaf in tree.leaves]
@@ -160,14 +160,14 @@ class Form(NamedTuple):
             leaves[place] = ResultType.of(metadata, arguments.metadata)
         return cls(tree._replace(leaves=leaves, metadata={}), places)
 
-    def matches(self, other: Form) -> bool:
+    def matches(self, other: OutputStructure) -> bool:
         return (self.tree.shape, self.tree.leaves) == (other.tree.shape, other.tree.leaves)
 
     def is_plain(self, number: int) -> bool:
         """Return whether a result is a plain tensor without attributes."""
         return self.tree.leaves[self.places[number]] is Tensor
 
-    def build(self, tensors: Sequence[Tensor], arguments: Tree) -> Any:
+    def build(self, tensors: Sequence[Tensor], arguments: FlatTree) -> Any:
         """Rebuild the output around these tensors, which get their classes and attributes in place."""
         leaves = list(self.tree.leaves)
         for place, tensor in zip(self.places, tensors, strict=True):
@@ -177,20 +177,20 @@ class Form(NamedTuple):
         return self.tree.build(leaves)
 
 
-def tensors_of(tree: Tree) -> list[Tensor]:
+def tensors_of(tree: FlatTree) -> list[Tensor]:
     return [leaf for leaf in tree.leaves if isinstance(leaf, Tensor)]
 
 
-def is_filled(arguments: Any, result: Any) -> bool:
+def returns_input_dict(arguments: Any, result: Any) -> bool:
     """Return whether a forward pass returned the dict that is its first argument, as the modules of sentence-transformers do."""
     return isinstance(result, MutableMapping) and bool(arguments[0]) and result is arguments[0][0]
 
 
-def has_changed(given: Tree, arguments: Any) -> bool:
+def has_changed(given: FlatTree, arguments: Any) -> bool:
     """Return whether a forward pass changed the containers of its arguments, or the attributes of their tensors."""
     try:
-        now = take_apart(arguments)
-    except Opaque:
+        now = flatten_tree(arguments)
+    except OpaqueValue:
         return True
     if now.shape != given.shape or now.metadata.keys() != given.metadata.keys():
         return True

@@ -9,22 +9,22 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from typing import Final, Literal, TypeAlias, get_args
 
-from grapevine.protocols.shared_calls.retries import SHARED_LAPS, WHOLE_LAPS
+from grapevine.protocols.shared_calls.retries import REPLICATED_ITERATIONS, SHARDED_ITERATIONS
 
 #: A timing is the median of at most this many recent intervals.
-NUM_LAPS: Final = 9
+NUM_TIMINGS: Final = 9
 
 #: How a forward pass ran. "shared": sharded. "logged": sharded among other peers only. "skipped": replicated, but this peer
 #: fast-forwarded through it. "whole": replicated. An interval with several modes counts for the one that is listed first.
-Way: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
+CallMode: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
 
 
-class Laps:
+class CallTimer:
     """Times the forward and backward passes of one call signature, separately for each mode.
 
     Attributes:
-        accounts: The seconds of the current interval, per `Timesheet` account.
-        shared_accounts: The seconds of all measured sharded intervals, per account.
+        accounts: The seconds of the current interval, per `TimeBreakdown` account.
+        sharded_accounts: The seconds of all measured sharded intervals, per account.
         paces: The seconds per input element in each mode, or 0 if they are unknown.
         count: The number of completed intervals.
         num_shared: How many of them were sharded.
@@ -33,17 +33,17 @@ class Laps:
 
     def __init__(self) -> None:
         self.accounts = defaultdict[str, float](float)
-        self.shared_accounts = defaultdict[str, float](float)
-        self.paces = defaultdict[Way, float](float)
+        self.sharded_accounts = defaultdict[str, float](float)
+        self.paces = defaultdict[CallMode, float](float)
         self.count = 0
         self.num_shared = 0
         self.is_warm = False
-        self._work = defaultdict[Way, float](float)
-        self._last_mode: Way | None = None  # the mode of the last interval
-        self._measured_mode: Way | None = None  # the mode of the last measured interval
-        self._recent: deque[float] = deque(maxlen=NUM_LAPS)  # seconds per input element in that mode
+        self._work = defaultdict[CallMode, float](float)
+        self._last_mode: CallMode | None = None  # the mode of the last interval
+        self._measured_mode: CallMode | None = None  # the mode of the last measured interval
+        self._recent: deque[float] = deque(maxlen=NUM_TIMINGS)  # seconds per input element in that mode
 
-    def add(self, mode: Way, work: float) -> None:
+    def add(self, mode: CallMode, work: float) -> None:
         """Add a forward pass with `work` input elements to the current interval."""
         self._work[mode] += work
 
@@ -54,7 +54,7 @@ class Laps:
     def end(self) -> None:
         """End the current interval. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         if self._work:
-            mode: Way = min(self._work, key=get_args(Way).index)
+            mode: CallMode = min(self._work, key=get_args(CallMode).index)
             self.count += 1
             if mode in ("shared", "logged"):
                 self.num_shared += 1
@@ -64,7 +64,7 @@ class Laps:
         self._work.clear()
         self.accounts.clear()
 
-    def _measure(self, mode: Way) -> None:
+    def _measure(self, mode: CallMode) -> None:
         """Update the median of this mode with the current interval."""
         for other in ("trials", "script", "optimizer"):  # a forward pass can wait for earlier work on its device
             self.accounts.pop(other, None)
@@ -72,10 +72,10 @@ class Laps:
             self._measured_mode = mode
             self._recent.clear()
         self._recent.append(sum(self.accounts.values()) / sum(self._work.values()))
-        if len(self._recent) + 1 >= (SHARED_LAPS if mode == "shared" else WHOLE_LAPS):
+        if len(self._recent) + 1 >= (SHARDED_ITERATIONS if mode == "shared" else REPLICATED_ITERATIONS):
             self.paces[mode] = sorted(self._recent)[(len(self._recent) - 1) // 2]
             if mode == "whole" and self.num_shared > 0:
                 self.is_warm = True
         if mode == "shared":
             for account, seconds in self.accounts.items():
-                self.shared_accounts[account] += seconds
+                self.sharded_accounts[account] += seconds

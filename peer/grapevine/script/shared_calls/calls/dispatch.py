@@ -15,16 +15,16 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Division, Entry, Position, Shards, Whole, join
-from grapevine.protocols.shared_calls.planning import divide_rows
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, Replicate, ShardReport, ShardSizes, join
+from grapevine.protocols.shared_calls.planning import shard_sizes_for
 from grapevine.script.shared_calls.calls.logged import log
-from grapevine.script.shared_calls.exchanges import LAST, Exchanges
-from grapevine.script.shared_calls.profile.advice import whole_account
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import Contradicted
+from grapevine.script.shared_calls.communicator import LAST, Communicator
+from grapevine.script.shared_calls.profile.advice import replicated_account
+from grapevine.script.shared_calls.profile.sharding_spec import NotShardable
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.system.own_process import print_notice
 
-#: `Work.take` returns this if a log entry is unusable.
+#: `ShardableCall.take` returns this if a log entry is unusable.
 MISSING: Final = object()
 #: A replicated forward pass is logged with its fingerprint if it is among the first FIRST_MARKED, once every MARKED_EVERY passes, and
 #: if it takes longer than MARKED_SECONDS. A peer can start to fast-forward only at such a pass.
@@ -38,12 +38,12 @@ NO_MEMORY: Final = (
 )
 
 
-class Work(ABC):
+class ShardableCall(ABC):
     """A forward pass or a `Trainer` step that the engine may shard.
 
     Attributes:
-        exchanges: The interface to the other peers.
-        kind: The call signature, which holds the outcome of the shardability check and the timings.
+        communicator: The interface to the other peers.
+        signature: The call signature, which holds the outcome of the shardability check and the timings.
         name: Identifies the signature and the input shapes in the log.
         rows: The number of samples or micro-batches that can be distributed.
         work: The number of input elements, as a measure of cost.
@@ -52,9 +52,18 @@ class Work(ABC):
         num_computing: The number of samples that this peer last started to compute, for handling out-of-memory errors.
     """
 
-    def __init__(self, exchanges: Exchanges, kind: Kind, name: str, rows: int, work: int, *, is_training: bool) -> None:
-        self.exchanges = exchanges
-        self.kind = kind
+    def __init__(
+        self,
+        communicator: Communicator,
+        signature: CallSignature,
+        name: str,
+        rows: int,
+        work: int,
+        *,
+        is_training: bool,
+    ) -> None:
+        self.communicator = communicator
+        self.signature = signature
         self.name = name
         self.rows = rows
         self.work = work
@@ -70,7 +79,7 @@ class Work(ABC):
     @cached_property
     def mark(self) -> Fingerprint:
         """The fingerprint of the weights, inputs and optimizer settings, which peers compare to detect divergence."""
-        return self.exchanges.drift.widen(self._fingerprint())
+        return self.communicator.drift.widen(self._fingerprint())
 
     @abstractmethod
     def _fingerprint(self) -> Fingerprint: ...
@@ -85,7 +94,7 @@ class Work(ABC):
 
     @property
     @abstractmethod
-    def has_parts(self) -> bool:
+    def can_shard_submodules(self) -> bool:
         """Whether the forward passes of its submodules may be sharded instead."""
 
     @abstractmethod
@@ -100,11 +109,11 @@ class Work(ABC):
             The serialized outputs, and whether they are free of NaN.
 
         Raises:
-            Contradicted: If the shard shows that the forward pass is not shardable after all.
+            NotShardable: If the shard shows that the forward pass is not shardable after all.
         """
 
     @abstractmethod
-    def take(self, entry: Entry) -> Any:
+    def take(self, entry: LogEntry) -> Any:
         """Build the result from a log entry. Return `MISSING` if the entry is unusable."""
 
     @abstractmethod
@@ -116,7 +125,7 @@ class Work(ABC):
         """Run the forward pass as the script would without Grapevine."""
 
 
-def rows_of(division: Division) -> dict[int, range]:
+def rows_of(division: ShardSizes) -> dict[int, range]:
     """Convert shard sizes to consecutive sample ranges."""
     found = {}
     start = 0
@@ -126,127 +135,129 @@ def rows_of(division: Division) -> dict[int, range]:
     return found
 
 
-def carry_out(work: Work, position: Position) -> Any:
+def run_forward(work: ShardableCall, position: Position) -> Any:
     """Run a forward pass and return its result. If the device runs out of memory, use another peer's outputs and request smaller shards."""
-    exchanges = work.exchanges
+    communicator = work.communicator
     work.position = position
-    work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
+    work.signature.add_call(work.rows, work.work, communicator.profiler.steps, is_training=work.is_training)
     try:
-        with exchanges.gain.calling(work.kind, work.work):
+        with communicator.profiler.calling(work.signature, work.work):
             return _dispatch(work, position)
     except torch.OutOfMemoryError as error:
-        if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
+        if not (work.is_pure and work.num_computing and communicator.is_exact and communicator.link.view.can_copy):
             raise
         traceback.clear_frames(error.__traceback__)  # they hold the activations
-        with exchanges.inside():
-            if (entry := exchanges.wait_for(position)) is None:
+        with communicator.inside():
+            if (entry := communicator.wait_for(position)) is None:
                 raise
-            costs = work.kind.costs
+            costs = work.signature.costs
             half = max(work.num_computing // 2, 1)
             if not 0 < costs.max_rows <= half:
                 costs.max_rows = half
-                exchanges.gain.report_at_once()
-                print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, half))
+                communicator.profiler.report_at_once()
+                print_notice(NO_MEMORY.format(work.num_computing, work.signature.label, half))
             if not entry.division:
-                exchanges.fall_behind()
+                communicator.start_fast_forward()
             if (result := _result_from_entry(work, entry)) is MISSING:
                 raise
             return result
 
 
-def _dispatch(work: Work, position: Position) -> Any:
+def _dispatch(work: ShardableCall, position: Position) -> Any:
     """Shard a forward pass or read it from the log if possible. Otherwise replicate it, time it and log its outputs."""
-    exchanges = work.exchanges
-    kind = work.kind
-    sheet = exchanges.gain.sheet
-    account = whole_account(kind)
-    bypasses = exchanges.gain.bypass.is_active and exchanges.is_exact
-    reports_rarely = bypasses or kind.number in exchanges.link.view.plan.teams
-    entry = exchanges.lookup(position, will_exchange=reports_rarely, kind=kind.number)
+    communicator = work.communicator
+    signature = work.signature
+    breakdown = communicator.profiler.breakdown
+    account = replicated_account(signature)
+    bypasses = communicator.profiler.bypass.is_active and communicator.is_exact
+    reports_rarely = bypasses or signature.number in communicator.link.view.plan.teams
+    entry = communicator.lookup(position, will_exchange=reports_rarely, kind=signature.number)
     is_bypassed = bypasses if entry is None else entry.name == work.name + BYPASSED
     if is_bypassed:
         return _bypass(work, position)
-    team = exchanges.link.view.plan.teams.get(kind.number)
-    if team and exchanges.is_exact:
-        with sheet.on(sheet.phase):
+    team = communicator.link.view.plan.teams.get(signature.number)
+    if team and communicator.is_exact:
+        with breakdown.on(breakdown.phase):
             _ = work.mark  # this waits for earlier kernels, whose time must not count for this forward pass
     if entry is not None or team:
-        with exchanges.inside():
-            if team and exchanges.is_open(position):
+        with communicator.inside():
+            if team and communicator.is_open(position):
                 entry = _shard_or_veto(work, team)
             if entry is not None and entry.position == position:
                 result = _result_from_entry(work, entry)
                 if result is not MISSING:
                     return result
-    kind.costs.laps.add("whole", work.work)
+    signature.costs.call_timer.add("whole", work.work)
     if work.is_training:
-        exchanges.gain.whole_calls.setdefault(kind, 0.0)
+        communicator.profiler.replicated_forward_seconds.setdefault(signature, 0.0)
     has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
     has_own_entry = entry is not None and not has_inner_entry
-    may_shard_submodules = work.has_parts and not (work.is_pure and has_own_entry)
-    if may_shard_submodules or (has_inner_entry and not exchanges.is_exact):
-        with exchanges.scope(position), sheet.on(account):
+    may_shard_submodules = work.can_shard_submodules and not (work.is_pure and has_own_entry)
+    if may_shard_submodules or (has_inner_entry and not communicator.is_exact):
+        with communicator.scope(position), breakdown.on(account):
             result = work.run_unchanged()
         return _log(work, (*position, LAST), result)
-    with sheet.on(sheet.phase):
+    with breakdown.on(breakdown.phase):
         work.wait_for_device()
     began = time.monotonic()
     work.num_computing = work.rows
-    with exchanges.inside(account):
+    with communicator.inside(account):
         result, data = work.run_replicated() if work.is_pure else (work.run_unchanged(), None)
         work.wait_for_device()
     seconds = time.monotonic() - began
-    kind.whole_seconds += seconds
+    signature.whole_seconds += seconds
     if work.is_training:
-        exchanges.gain.whole_calls[kind] += seconds
-    exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
+        communicator.profiler.replicated_forward_seconds[signature] += seconds
+    communicator.profiler.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
     if data is None:
-        exchanges.drift.see_whole_call()
+        communicator.drift.record_replicated_call()
         return _log(work, position, result)
-    was_measured = kind.costs.whole_rate
-    kind.costs.add_whole(work.work, seconds)
+    was_measured = signature.costs.replicated_rate
+    signature.costs.add_replicated(work.work, seconds)
     is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
-    fingerprint = work.mark if is_marked and work.is_training and exchanges.is_exact else None
-    exchanges.record(Entry(position, work.name, fingerprint, seconds=seconds, data=join([data])))
-    exchanges.drift.see_whole_call()
+    fingerprint = work.mark if is_marked and work.is_training and communicator.is_exact else None
+    communicator.record(LogEntry(position, work.name, fingerprint, seconds=seconds, data=join([data])))
+    communicator.drift.record_replicated_call()
     # Report the first measurement immediately, so that the plan arrives before the next forward pass.
-    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:
-        exchanges.gain.report_at_once()
-        with exchanges.inside():
-            exchanges.ask("", (*position, 0))
+    if signature.costs.replicated_rate and not was_measured and communicator.is_exact:
+        communicator.profiler.report_at_once()
+        with communicator.inside():
+            communicator.ask("", (*position, 0))
     return result
 
 
-def _bypass(work: Work, position: Position) -> Any:
+def _bypass(work: ShardableCall, position: Position) -> Any:
     """Run a forward pass as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
-    exchanges = work.exchanges
+    communicator = work.communicator
     if work.is_training:
-        exchanges.gain.whole_calls.setdefault(work.kind, 0.0)
-    with exchanges.inside(whole_account(work.kind)):
+        communicator.profiler.replicated_forward_seconds.setdefault(work.signature, 0.0)
+    with communicator.inside(replicated_account(work.signature)):
         result = work.run_unchanged()
-    exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
-    exchanges.drift.see_whole_call()
-    return log(exchanges, position, work.name + BYPASSED, result, is_training=work.is_training)
+    communicator.profiler.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
+    communicator.drift.record_replicated_call()
+    return log(communicator, position, work.name + BYPASSED, result, is_training=work.is_training)
 
 
-def _shard_or_veto(work: Work, team: dict[int, float]) -> Entry | None:
+def _shard_or_veto(work: ShardableCall, team: dict[int, float]) -> LogEntry | None:
     """Shard a forward pass as the leader planned, and return its log entry if there is one.
 
     A peer that can't shard it sends a veto. Then all peers replicate it, and adopt that peer's reason.
     """
-    exchanges = work.exchanges
-    kind = work.kind
+    communicator = work.communicator
+    signature = work.signature
     answer = _run_sharded(work, team)
-    if answer is None and exchanges.is_open(work.position):
-        answer = exchanges.veto(work.position, kind.number, kind.recipe.obstacle if kind.recipe else "")
-    if not isinstance(answer, Whole):
+    if answer is None and communicator.is_open(work.position):
+        answer = communicator.veto(
+            work.position, signature.number, signature.sharding_spec.obstacle if signature.sharding_spec else ""
+        )
+    if not isinstance(answer, Replicate):
         return answer
-    if answer.obstacle and kind.recipe is not None and not kind.recipe.obstacle:
-        kind.refuse(answer.obstacle)
-    return exchanges.lookup(work.position)  # a peer that is ahead can have an entry from a previous leader
+    if answer.obstacle and signature.sharding_spec is not None and not signature.sharding_spec.obstacle:
+        signature.refuse(answer.obstacle)
+    return communicator.lookup(work.position)  # a peer that is ahead can have an entry from a previous leader
 
 
-def _run_sharded(work: Work, team: dict[int, float]) -> Entry | Whole | None:
+def _run_sharded(work: ShardableCall, team: dict[int, float]) -> LogEntry | Replicate | None:
     """Compute this peer's shard and all-gather the outputs.
 
     Args:
@@ -256,70 +267,72 @@ def _run_sharded(work: Work, team: dict[int, float]) -> Entry | Whole | None:
     Returns:
         The log entry with all outputs, the leader's decision to replicate, or None if this peer can't shard the pass.
     """
-    exchanges = work.exchanges
-    kind = work.kind
-    if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
+    communicator = work.communicator
+    signature = work.signature
+    if signature.sharding_spec is None or signature.sharding_spec.obstacle or signature.is_whole or not work.is_pure:
         return None
-    division = divide_rows(team, work.rows, exchanges.gain.min_rows(kind))
+    division = shard_sizes_for(team, work.rows, communicator.profiler.min_rows(signature))
     if len(division) < 2 or not work.prepare():
         return None
     done: dict[range, tuple[bytes, bool]] = {}
 
-    def compute(shard: int, division: Division) -> tuple[bytes, bool]:
+    def compute(shard: int, division: ShardSizes) -> tuple[bytes, bool]:
         if (rows := rows_of(division)[shard]) not in done:
             began = time.monotonic()
             work.num_computing = len(rows)
-            with exchanges.gain.sheet.on("shards again" if done else "shards"):
+            with communicator.profiler.breakdown.on("shards again" if done else "shards"):
                 done[rows] = work.shard(rows)
             seconds = time.monotonic() - began
             fraction = len(rows) / work.rows
             if len(done) == 1:
-                kind.costs.add_shard(work.work * fraction, seconds)
-                exchanges.gain.add_shard(kind, fraction, seconds)
-            exchanges.gain.add_rows(len(rows), 0, is_training=work.is_training)
+                signature.costs.add_shard(work.work * fraction, seconds)
+                communicator.profiler.add_shard(signature, fraction, seconds)
+            communicator.profiler.add_rows(len(rows), 0, is_training=work.is_training)
         return done[rows]
 
     try:
-        return exchanges.gather(Shards(work.position, work.name, work.mark, kind.number, division), compute)
-    except Contradicted as error:
-        kind.refuse(error.args[0])
+        return communicator.gather(
+            ShardReport(work.position, work.name, work.mark, signature.number, division), compute
+        )
+    except NotShardable as error:
+        signature.refuse(error.args[0])
         return None
 
 
-def _result_from_entry(work: Work, entry: Entry) -> Any:
+def _result_from_entry(work: ShardableCall, entry: LogEntry) -> Any:
     """Return the result from a log entry and update the statistics. Return `MISSING` if this peer must compute the pass itself."""
-    exchanges = work.exchanges
-    costs = work.kind.costs
-    may_skip = exchanges.link.view.may_skip and entry.fingerprint is not None
-    if not work.is_pure or (exchanges.is_exact and not entry.division and not may_skip):
+    communicator = work.communicator
+    costs = work.signature.costs
+    may_skip = communicator.link.view.may_skip and entry.fingerprint is not None
+    if not work.is_pure or (communicator.is_exact and not entry.division and not may_skip):
         return MISSING
-    if not exchanges.accepts(entry, work.name, lambda: work.mark, is_training=work.is_training):
+    if not communicator.accepts(entry, work.name, lambda: work.mark, is_training=work.is_training):
         return MISSING
     if not entry.division:
-        exchanges.fall_behind()
+        communicator.start_fast_forward()
     elif sum(entry.division.values()) != work.rows:
         return MISSING
     result = work.take(entry)
     if result is not MISSING:
-        exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
-        has_own_shard = exchanges.slot in entry.sources.values()
-        if has_own_shard and exchanges.is_exact:
-            costs.laps.add("shared", work.work)
+        communicator.profiler.add_rows(0, work.rows, is_training=work.is_training)
+        has_own_shard = communicator.slot in entry.sources.values()
+        if has_own_shard and communicator.is_exact:
+            costs.call_timer.add("shared", work.work)
         else:
-            costs.laps.add("logged" if entry.division else "skipped", work.work)
+            costs.call_timer.add("logged" if entry.division else "skipped", work.work)
         if not has_own_shard:
-            exchanges.gain.add_foreign(work.kind, work.work)
-        if entry.division and exchanges.is_exact:
-            exchanges.gain.add_sharded(work.kind)
+            communicator.profiler.add_remote_pass(work.signature, work.work)
+        if entry.division and communicator.is_exact:
+            communicator.profiler.add_sharded(work.signature)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared += 1
             costs.num_exchanges += 1
     return result
 
 
-def _log(work: Work, position: Position, result: Any) -> Any:
+def _log(work: ShardableCall, position: Position, result: Any) -> Any:
     """Log the result of a pass that every peer must run. A fast-forwarding peer instead overwrites it with the logged values."""
-    return log(work.exchanges, position, work.name, result, is_training=work.is_training)
+    return log(work.communicator, position, work.name, result, is_training=work.is_training)
 
 
 def size_of(tensors: list[Tensor]) -> int:

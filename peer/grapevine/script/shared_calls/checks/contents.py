@@ -19,7 +19,7 @@ MAX_ELEMENTS: Final = 1 << 16
 KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, numpy.random.Generator, torch.Generator)
 
 
-class Contents:
+class ContentSnapshot:
     """A snapshot of the data in tensors, arrays and generators. For large or trainable tensors, it only has the storage and the version.
 
     Args:

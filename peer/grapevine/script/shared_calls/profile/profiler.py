@@ -13,73 +13,79 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, TypeAlias
 
-from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
-from grapevine.protocols.shared_calls.messages import Cost, Obstacle, StepCost, Totals, View
+from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
+from grapevine.protocols.shared_calls.messages import CallCost, DaemonReply, Obstacle, ScriptTotals, StepCost
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
-from grapevine.script.shared_calls.profile.advice import CURES, FIRST_CALLS, Advice, min_rows, whole_account
+from grapevine.script.shared_calls.profile.advice import (
+    FIRST_CALLS,
+    FIXES,
+    BottleneckAnalysis,
+    min_rows,
+    replicated_account,
+)
 from grapevine.script.shared_calls.profile.budget import TimeBudget
-from grapevine.script.shared_calls.profile.bypass import Bypass
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.step_timer import Step, StepTimer, Way
-from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
+from grapevine.script.shared_calls.profile.bypass import BypassPolicy
+from grapevine.script.shared_calls.profile.signatures import CallSignature
+from grapevine.script.shared_calls.profile.step_timer import StepMode, StepTimer, StepTiming
+from grapevine.script.shared_calls.profile.time_breakdown import TimeBreakdown, describe, seconds_by_category
 from grapevine.system.own_process import print_notice
 
-#: Running totals by name: the seconds of each `Timesheet` account, and the counters that `Gain.add` lists.
+#: Running totals by name: the seconds of each `TimeBreakdown` account, and the counters that `Profiler.add` lists.
 Sums: TypeAlias = defaultdict[str, float]
 
 #: The page and the metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
 NUM_SNAPSHOTS: Final = 4
 MARK_SECONDS: Final = 10.0
 #: The costs of at most this many call signatures are reported to the daemon, at this interval.
-MAX_KINDS: Final = 64
+MAX_SIGNATURES: Final = 64
 COSTS_SECONDS: Final = 0.2
 #: Advice during the run needs this many steps after the first one, or fewer steps that take this many seconds.
-NEWS_STEPS: Final = 4
-LONG_NEWS_SECONDS: Final = 20.0
+ADVICE_STEPS: Final = 4
+LONG_ADVICE_SECONDS: Final = 20.0
 #: The time categories that a run on a single machine would not have.
 CLUSTER_CATEGORIES: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
 
 
-class Gain:
+class Profiler:
     """Collects the timings of one peer, for the leader's sharding plan, the monitoring and the final summary.
 
     Attributes:
-        kinds: All call signatures.
+        signatures: All call signatures.
         steps: The number of optimizer steps.
         loss: The loss of the last backward pass.
         num_machines: The largest number of peers that were connected at once.
         min_batch_norm: The value of `--min-batch-norm`.
         num_local: The number of peers on this host.
-        sheet: The time breakdown.
+        breakdown: The time breakdown.
         timer: Compares the durations of sharded and unsharded steps.
         bypass: Decides when forward passes are no longer intercepted.
-        whole_calls: The seconds of the replicated training forward passes in this step, per call signature.
+        replicated_forward_seconds: The seconds of the replicated training forward passes in this step, per call signature.
     """
 
     def __init__(self, slot: int) -> None:
-        self.kinds: list[Kind] = []
+        self.signatures: list[CallSignature] = []
         self.steps = 0
         self.loss = math.nan
         self.num_machines = 1
         self.min_batch_norm = 1
         self.num_local = 1
-        self.sheet = Timesheet()
+        self.breakdown = TimeBreakdown()
         self.timer = StepTimer(TimeBudget(time.monotonic()))
-        self.bypass = Bypass()
-        self.whole_calls = defaultdict[Kind, float](float)
+        self.bypass = BypassPolicy()
+        self.replicated_forward_seconds = defaultdict[CallSignature, float](float)
         self._backward = 0.0  # the seconds of the replicated backward passes in this step
-        self._before = self.sheet.read()  # the time breakdown when `begin` was called
+        self._before = self.breakdown.read()  # the time breakdown when `begin` was called
         self._slot = slot
-        self._view = View()
+        self._view = DaemonReply()
         self._round_trip = 0.0  # the last known value, because the other peers may leave before the summary
         self._obstacles: dict[int, Obstacle] = {}  # why each signature was last replicated, even if it is sharded now
         self._sums = defaultdict[str, float](float)
         self._at_step = self._sums.copy()  # the totals at the end of the last step
         self._at_timed = self._sums.copy()  # the totals at the last step that was passed to the timer
         self._at_first = self._sums.copy()  # the totals at the end of the first step
-        self._open_calls: list[Kind] = []
+        self._open_calls: list[CallSignature] = []
         self._snapshots = deque([self._sums.copy()], NUM_SNAPSHOTS)  # snapshots of the totals for the sliding window
-        self._totals = Totals()
+        self._totals = ScriptTotals()
         self._counted = 0.0  # the compute seconds since `begin` that were already reported
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
@@ -91,21 +97,21 @@ class Gain:
     def begin(self) -> None:
         """Start measuring, or restart after a fast-forward."""
         self._began_at = self._logged_at = time.monotonic()
-        self.sheet.enter("script")
+        self.breakdown.enter("script")
         self._first_step = self.steps
-        self._before = self.sheet.read()
+        self._before = self.breakdown.read()
         self._sums.clear()
         self._at_step, self._at_timed, self._at_first = (self._sums.copy() for _ in range(3))
         self._snapshots = deque([self._sums.copy()], NUM_SNAPSHOTS)
         self._counted = 0.0
         if self._totals.differs:  # resolved, because this peer loaded the state of another one
             self.set_problem("", differs=False)
-        for kind in self.kinds:
-            kind.whole_seconds = 0.0
+        for signature in self.signatures:
+            signature.whole_seconds = 0.0
 
     def interrupt(self) -> None:
         """Pause the measurement until `begin`, because fast-forwarded steps do not reflect the speedup."""
-        self.sheet.enter("fast_forward")
+        self.breakdown.enter("fast_forward")
         self._began_at = None
         if self._advise_at != math.inf:
             self._advise_at = math.nan
@@ -127,34 +133,36 @@ class Gain:
         self._sums[name] += amount
 
     @contextmanager
-    def calling(self, kind: Kind, work: int) -> Iterator[None]:
+    def calling(self, signature: CallSignature, work: int) -> Iterator[None]:
         """Time a `with` block as one forward pass of this call signature, with `work` input elements."""
         began = time.monotonic()
         enclosing = self._open_calls
         if enclosing:
-            kind.outer = next((each for each in enclosing if each.recipe is not None and each.recipe.obstacle), None)
-        enclosing.append(kind)
+            signature.outer = next(
+                (each for each in enclosing if each.sharding_spec is not None and each.sharding_spec.obstacle), None
+            )
+        enclosing.append(signature)
         try:
-            with self.sheet.also_in(kind.costs.laps.accounts), self.sheet.on("sharing"):
+            with self.breakdown.also_record_in(signature.costs.call_timer.accounts), self.breakdown.on("sharing"):
                 yield
         finally:
             enclosing.pop()
-            if not enclosing and kind.is_in_step:
+            if not enclosing and signature.is_in_step:
                 self.add("work", work)
             elif not enclosing:
                 self.add("evaluations", 1)
-                if kind.recipe is not None and not kind.recipe.obstacle:
+                if signature.sharding_spec is not None and not signature.sharding_spec.obstacle:
                     self.add("evaluation", time.monotonic() - began)
 
-    def add_sharded(self, kind: Kind) -> None:
+    def add_sharded(self, signature: CallSignature) -> None:
         """Record that a forward pass was sharded. Occasional evaluations are not counted."""
-        self.add("sharded calls", 1 if kind.is_in_step else 0)
+        self.add("sharded calls", 1 if signature.is_in_step else 0)
 
     @contextmanager
-    def computing_again(self, rows: int) -> Iterator[None]:
+    def recomputing(self, rows: int) -> Iterator[None]:
         """Time a `with` block that recomputes this many samples after their forward pass returned."""
         self.add("own rows", rows)
-        with self.sheet.on("shards again"):
+        with self.breakdown.on("shards again"):
             yield
 
     def add_rows(self, own: int, total: int, *, is_training: bool) -> None:
@@ -174,32 +182,32 @@ class Gain:
         self._totals = self._totals._replace(problem=problem, differs=differs)
         self.report_at_once()
 
-    def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
+    def add_shard(self, signature: CallSignature, fraction: float, seconds: float) -> None:
         """Record that this peer computed a shard, which is `fraction` of the batch, in `seconds`."""
-        speeds = self._view.plan.teams.get(kind.number, {})
-        costs = kind.costs
+        speeds = self._view.plan.teams.get(signature.number, {})
+        costs = signature.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
         self.add("alone", seconds / fraction * relative * costs.efficiency)
         self.add("own work", seconds * relative * costs.efficiency)
         self.add("inefficient", seconds * (1 - costs.efficiency))
 
-    def add_whole_backward(self, seconds: float) -> None:
+    def add_replicated_backward(self, seconds: float) -> None:
         """Record the replicated portion of a backward pass.
 
         The time is attributed to the step's replicated call signatures in proportion to their forward times.
         """
-        forward = sum(self.whole_calls.values())
+        forward = sum(self.replicated_forward_seconds.values())
         self._backward += seconds
         if not forward:
             return
-        for kind, own in self.whole_calls.items():
-            kind.costs.laps.accounts["whole"] += seconds * own / forward
-            kind.costs.whole_backward = self._backward / forward
+        for signature, own in self.replicated_forward_seconds.items():
+            signature.costs.call_timer.accounts["whole"] += seconds * own / forward
+            signature.costs.replicated_backward_ratio = self._backward / forward
 
-    def add_foreign(self, kind: Kind, work: float) -> None:
+    def add_remote_pass(self, signature: CallSignature, work: float) -> None:
         """Record a forward pass that other peers computed entirely."""
-        fastest = max([kind.costs.whole_rate, *self._view.plan.teams.get(kind.number, {}).values()])
-        self.add("alone", work * kind.costs.factor / fastest if fastest else 0.0)
+        fastest = max([signature.costs.replicated_rate, *self._view.plan.teams.get(signature.number, {}).values()])
+        self.add("alone", work * signature.costs.factor / fastest if fastest else 0.0)
 
     def gap(self) -> float:
         """Return the seconds since the previous log entry, and start timing the next interval."""
@@ -209,7 +217,7 @@ class Gain:
 
     def step(self) -> None:
         """Record the end of a step."""
-        self.whole_calls.clear()
+        self.replicated_forward_seconds.clear()
         self._backward = 0.0
         if self._began_at is not None:
             seconds = time.monotonic() - self._began_at - self._sums["all"]
@@ -217,7 +225,7 @@ class Gain:
             self.add("steps", 1)
             is_peer_missing = self._view.num_machines < self.num_machines
             self.add("incomplete", seconds if is_peer_missing else 0.0)
-            self._at_step = self._sums | {name: now - self._before[name] for name, now in self.sheet.read().items()}
+            self._at_step = self._sums | {name: now - self._before[name] for name, now in self.breakdown.read().items()}
             if self.steps <= self._first_step + 1:
                 self._at_first = self._at_step
             # One training step can call several optimizers. Time it only once.
@@ -227,15 +235,15 @@ class Gain:
     def _time_step(self) -> None:
         """Pass the step that just ended to the step timer and the bypass policy."""
         step = _increase(self._at_timed, self._at_step)
-        has_company = self.num_local > 1 and (self._view.plan.is_worth or step["replies with company"] > 0)
-        way: Way
+        has_local_peers = self.num_local > 1 and (self._view.plan.is_worth or step["replies with company"] > 0)
+        way: StepMode
         if step["sharded calls"]:
             way = "sharded"
-        elif has_company:
+        elif has_local_peers:
             way = "replicated"
         else:
             way = "alone"
-        timed = Step(
+        timed = StepTiming(
             way,
             step["all"],
             _single_machine_seconds(step),
@@ -253,10 +261,10 @@ class Gain:
 
     def step_cost(self) -> StepCost:
         """Return the step timings for the leader. During a bypass, they leave no budget for experiments with sharding."""
-        cost = self.timer.cost(has_company=self.num_local > 1)
+        cost = self.timer.cost(has_local_peers=self.num_local > 1)
         return cost._replace(credit=0.0) if self.bypass.is_active else cost
 
-    def see(self, view: View) -> None:
+    def see(self, view: DaemonReply) -> None:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
         self._view = view
         now = time.monotonic()
@@ -264,12 +272,14 @@ class Gain:
         self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
             known = self._obstacles | view.plan.obstacles
-            self._obstacles = {kind.number: known[kind.number] for kind in self.kinds if kind.number in known}
+            self._obstacles = {
+                signature.number: known[signature.number] for signature in self.signatures if signature.number in known
+            }
         if view.num_machines > self.num_machines:
             self.num_machines = view.num_machines
             self._advise_at = math.nan
         if math.isnan(self._advise_at) and self._began_at is not None:
-            self._advise_at = now + NEWS_SECONDS
+            self._advise_at = now + ADVICE_SECONDS
         if now > self._advise_at:
             self._advise(now)
 
@@ -277,31 +287,34 @@ class Gain:
         """Print once why the speedup is poor. The first step and a phase dominated by checks are ignored as unrepresentative."""
         sums = _increase(self._at_first, self._at_step)
         self._advise_at = now + COSTS_SECONDS
-        if sums["all"] > (NEWS_SECONDS if sums["steps"] >= NEWS_STEPS else LONG_NEWS_SECONDS):
+        if sums["all"] > (ADVICE_SECONDS if sums["steps"] >= ADVICE_STEPS else LONG_ADVICE_SECONDS):
             limit, reason = self._bottleneck(sums)
-            self._advise_at = now + NEWS_SECONDS if limit == "trials" else math.inf
+            self._advise_at = now + ADVICE_SECONDS if limit == "trials" else math.inf
             if reason and limit != "trials":
-                print_notice("; ".join(gain_sentences(self._speedup(sums), self.num_machines, reason)))
+                print_notice("; ".join(speedup_messages(self._speedup(sums), self.num_machines, reason)))
 
-    def report(self) -> tuple[dict[int, Cost] | None, Totals]:
+    def report(self) -> tuple[dict[int, CallCost] | None, ScriptTotals]:
         """Return the costs per call signature and the script's totals, for the daemon. The costs are None if no update is due."""
         is_new = any(
-            1 < kind.costs.num_calls < FIRST_CALLS and kind.whole_seconds > COSTS_SECONDS / 10 for kind in self.kinds
+            1 < signature.costs.num_calls < FIRST_CALLS and signature.whole_seconds > COSTS_SECONDS / 10
+            for signature in self.signatures
         )
         if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
             return None, self._totals
         self._reported_at = time.monotonic()
         shardable = [
-            kind for kind in self.kinds if kind.recipe is not None and not (kind.recipe.obstacle or kind.is_whole)
+            signature
+            for signature in self.signatures
+            if signature.sharding_spec is not None and not (signature.sharding_spec.obstacle or signature.is_whole)
         ]
-        shardable.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
+        shardable.sort(key=lambda signature: -signature.whole_seconds - signature.costs.forward)
         costs = {
-            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)._replace(
-                label=kind.label, is_in_step=kind.is_in_step
-            )
-            for kind in shardable[:MAX_KINDS]
+            signature.number: signature.costs.report(
+                self.min_rows(signature), self.steps - signature.first_step
+            )._replace(label=signature.label, is_in_step=signature.is_in_step)
+            for signature in shardable[:MAX_SIGNATURES]
         }
-        parts = parts_of(self._at_step)
+        parts = seconds_by_category(self._at_step)
         computing = self._at_step["all"] - parts["waiting"] - parts["link"]
         seconds = self._totals.seconds + max(computing - self._counted, 0.0)
         self._counted = max(computing, self._counted)
@@ -314,7 +327,9 @@ class Gain:
             gain=self._speedup(recent),
             limit=limit,
             reason=reason,
-            milliseconds=tuple(int(1000 * each) for each in parts_of(self.sheet.read()).values() if self.kinds),
+            milliseconds=tuple(
+                int(1000 * each) for each in seconds_by_category(self.breakdown.read()).values() if self.signatures
+            ),
         )
         return costs, self._totals
 
@@ -329,8 +344,8 @@ class Gain:
         """Make the next `report` return fresh values, regardless of the reporting interval."""
         self._reported_at = -math.inf
 
-    def min_rows(self, kind: Kind) -> int:
-        return min_rows(kind, self.min_batch_norm)
+    def min_rows(self, signature: CallSignature) -> int:
+        return min_rows(signature, self.min_batch_norm)
 
     # results
 
@@ -346,12 +361,12 @@ class Gain:
     @property
     def saved_seconds(self) -> float | None:
         """The seconds saved so far compared with a single machine. None without other peers, or after a fast-forward."""
-        accounts = self.sheet.read()
+        accounts = self.breakdown.read()
         if self._began_at is None or accounts["fast_forward"] or self.num_machines == 1:
             return None
         sums = self._sums | _increase(self._before, accounts)
         sums["all"] = time.monotonic() - self._began_at
-        earlier = parts_of(self._before)
+        earlier = seconds_by_category(self._before)
         return (self._speedup(sums) - 1) * sums["all"] - self._before["start waiting"] - earlier["trials"]
 
     def reason(self) -> str:
@@ -359,18 +374,18 @@ class Gain:
         return self._bottleneck(self._at_step)[1]
 
     def _bottleneck(self, sums: Sums) -> tuple[str, str]:
-        """Return the bottleneck's key in `CURES` and its message, or two empty strings if the speedup is good."""
-        if not is_poor(self._speedup(sums), self.num_machines) or not sums["all"] or not self.kinds:
+        """Return the bottleneck's key in `FIXES` and its message, or two empty strings if the speedup is good."""
+        if not is_poor(self._speedup(sums), self.num_machines) or not sums["all"] or not self.signatures:
             return "", ""
-        if sums["incomplete"] > (1 - GOOD) * sums["all"]:
-            return "late", CURES["late"]
+        if sums["incomplete"] > (1 - GOOD_EFFICIENCY) * sums["all"]:
+            return "late", FIXES["late"]
         plan = self._view.plan._replace(obstacles=self._obstacles)
         is_remote = self.num_machines > self.num_local
-        return Advice(
+        return BottleneckAnalysis(
             sums,
             self._speedup(sums),
             self.steps,
-            self.kinds,
+            self.signatures,
             plan,
             self.num_machines,
             self.min_batch_norm,
@@ -385,8 +400,8 @@ class Gain:
         before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
         yield before + self._steps_message(num_steps)
         if self.num_machines > 1 and sums["all"]:
-            yield from gain_sentences(self.gain, self.num_machines, self.reason())
-        yield describe(parts_of(self.sheet.read()))
+            yield from speedup_messages(self.gain, self.num_machines, self.reason())
+        yield describe(seconds_by_category(self.breakdown.read()))
 
     def _steps_message(self, num_steps: int) -> str:
         """Return the message with the number of steps and this peer's share of the work.
@@ -395,12 +410,14 @@ class Gain:
         time if some modules were sharded while most of the work was replicated.
         """
         sums = self._at_step
-        replicated = sum(sums[whole_account(kind)] for kind in self.kinds if not kind.costs.num_shared)
+        replicated = sum(
+            sums[replicated_account(signature)] for signature in self.signatures if not signature.costs.num_shared
+        )
         if not 0 < sums["alone"] < replicated:
-            return steps_sentence(num_steps, sums["all"], self.num_machines, sums["own rows"], sums["rows"])
-        whole = parts_of(sums)["whole"]
+            return steps_message(num_steps, sums["all"], self.num_machines, sums["own rows"], sums["rows"])
+        whole = seconds_by_category(sums)["whole"]
         own = (whole + sums["own work"]) / (whole + sums["alone"])
-        steps = steps_sentence(num_steps, sums["all"], 1, 0, 0)
+        steps = steps_message(num_steps, sums["all"], 1, 0, 0)
         return f"{steps}; this peer computed {own:.0%} of the model's work, most of which was replicated"
 
 
@@ -410,7 +427,7 @@ def _increase(before: Sums, after: Sums) -> Sums:
 
 def _single_machine_seconds(sums: Sums) -> float:
     """Estimate how many seconds the fastest peer would have needed alone."""
-    parts = parts_of(sums)
+    parts = seconds_by_category(sums)
     alone = sums["all"] - sum(parts[name] for name in CLUSTER_CATEGORIES) + sums["alone"]
     alone -= sums["uploading"] - sums["sharing upload"]  # the categories omit an all-reduce's first upload
     # On a single machine, the CPU launches the optimizer step while the device still runs the backward pass.

@@ -8,18 +8,18 @@ from unittest.mock import Mock
 import pytest
 from torch.utils.data import DataLoader
 
-from grapevine.balancing.verdict import total_sentence
-from grapevine.members.script_status import LIMITS
+from grapevine.balancing.summary import total_speedup_message
+from grapevine.members.script_status import BOTTLENECKS
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Message, Plan, Shards, Totals, View
-from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.protocols.shared_calls.messages import DaemonReply, Message, ScriptTotals, ShardingPlan, ShardReport
+from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.loading.feed import BatchFeed
 from grapevine.script.shared_calls.loading.skipping import LoaderHistory
-from grapevine.script.shared_calls.profile.advice import CURES
-from grapevine.script.shared_calls.profile.gain import Gain
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, UNCHECKED, Recipe
-from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
+from grapevine.script.shared_calls.profile.advice import FIXES
+from grapevine.script.shared_calls.profile.profiler import Profiler
+from grapevine.script.shared_calls.profile.sharding_spec import ARGUMENTS, UNCHECKED, ShardingSpec
+from grapevine.script.shared_calls.profile.signatures import CallSignature
+from grapevine.script.shared_calls.profile.time_breakdown import TimeBreakdown, describe, seconds_by_category
 from grapevine.system.loader_internals import fed_iterator
 
 
@@ -27,15 +27,15 @@ from grapevine.system.loader_internals import fed_iterator
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now=0.0)
     clock.monotonic = lambda: clock.now
-    monkeypatch.setattr("grapevine.script.shared_calls.profile.gain.time", clock)
-    monkeypatch.setattr("grapevine.script.shared_calls.profile.timesheet.time", clock)
+    monkeypatch.setattr("grapevine.script.shared_calls.profile.profiler.time", clock)
+    monkeypatch.setattr("grapevine.script.shared_calls.profile.time_breakdown.time", clock)
     return clock
 
 
-def make_steps(gain: Gain, clock: SimpleNamespace, count: int, alone: float) -> Totals:
+def make_steps(gain: Profiler, clock: SimpleNamespace, count: int, alone: float) -> ScriptTotals:
     """Make steps of one second. alone: how long each would take on one machine."""
     for _ in range(count):
-        with gain.sheet.on("shards"):
+        with gain.breakdown.on("shards"):
             clock.now += 1
         gain.add("alone", alone)
         gain.step()
@@ -44,7 +44,7 @@ def make_steps(gain: Gain, clock: SimpleNamespace, count: int, alone: float) -> 
 
 
 def test_the_reported_gain_is_that_of_the_recent_steps(clock: SimpleNamespace) -> None:
-    gain = Gain(0)
+    gain = Profiler(0)
     gain.begin()
     assert make_steps(gain, clock, 50, alone=1.0).gain == pytest.approx(1.0)
     assert make_steps(gain, clock, 50, alone=3.0).gain == pytest.approx(3.0)
@@ -52,7 +52,7 @@ def test_the_reported_gain_is_that_of_the_recent_steps(clock: SimpleNamespace) -
 
 
 def test_the_seconds_go_on_after_a_fast_forward_and_a_difference_ends_with_it(clock: SimpleNamespace) -> None:
-    gain = Gain(0)
+    gain = Profiler(0)
     gain.begin()
     make_steps(gain, clock, 20, alone=1.0)
     gain.set_problem("has other weights", differs=True)
@@ -64,19 +64,19 @@ def test_the_seconds_go_on_after_a_fast_forward_and_a_difference_ends_with_it(cl
 
 
 def test_each_moment_belongs_to_one_part(clock: SimpleNamespace) -> None:
-    sheet = Timesheet()
-    sheet.backdate(-8.0)
-    sheet.enter("script")
-    with sheet.on("whole 1"):
+    breakdown = TimeBreakdown()
+    breakdown.backdate(-8.0)
+    breakdown.enter("script")
+    with breakdown.on("whole 1"):
         clock.now += 1
-        with sheet.on("shards"):
+        with breakdown.on("shards"):
             clock.now += 2
-    sheet.queue("whole 1", 3.0)
+    breakdown.queue("whole 1", 3.0)
     clock.now += 4
-    sheet.enter("fast_forward")
-    with sheet.on("shards"):
+    breakdown.enter("fast_forward")
+    with breakdown.on("shards"):
         clock.now += 0.5
-    assert describe(parts_of(sheet.read())) == (
+    assert describe(seconds_by_category(breakdown.read())) == (
         "time breakdown of 15.5 s: startup 8.0 s, replicated passes 4.0 s, sharded passes 2.0 s, "
         "data loading and other script code 1.0 s, fast-forward 0.5 s"
     )
@@ -88,40 +88,40 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
 ) -> None:
     def ask(*_: Message) -> list[Message]:
         clock.now += 4
-        exchanges.link.view = View(busy=longest)
+        communicator.link.view = DaemonReply(busy=longest)
         return []
 
-    monkeypatch.setattr("grapevine.script.shared_calls.exchanges.time", clock)
-    exchanges = Exchanges(Mock(), 0)
-    monkeypatch.setattr(exchanges.link, "answers", ask)
+    monkeypatch.setattr("grapevine.script.shared_calls.communicator.time", clock)
+    communicator = Communicator(Mock(), 0)
+    monkeypatch.setattr(communicator.link, "answers", ask)
     clock.now += 2
-    exchanges.gather(Shards((1, 0), "", Fingerprint()), Mock())
-    parts = parts_of(exchanges.gain.sheet.read())
+    communicator.gather(ShardReport((1, 0), "", Fingerprint()), Mock())
+    parts = seconds_by_category(communicator.profiler.breakdown.read())
     assert (parts["waiting"], parts["link"]) == (waiting, 4 - waiting)
 
 
 @pytest.mark.parametrize(
     ("seconds", "plan", "compressed", "ending"),
     [
-        ({"shards": 1, "link gradients": 3}, Plan(), 0.1, "expect a speedup of up to 3.1"),
-        ({"shards": 1, "link gradients": 3}, Plan(), 1.0, "or gradient accumulation"),
-        ({"whole 1": 4, "script": 1}, Plan({}, {1: "gradients"}), 0.1, "expect a speedup of up to 2.5"),
-        ({"whole 1": 1, "script": 5}, Plan({}, {1: "rows"}), 0.1, "--min-batch-norm"),
-        ({"shards": 3, "script": 2, "waiting": 1}, Plan(), 0.1, "every peer repeats this work"),
-        ({"shards": 1, "optimizer": 2, "script": 1}, Plan(), 0.1, "a fused optimizer"),
-        ({"shards": 1, "codec": 2, "link gradients": 1}, Plan(), 1.0, "on a fast link"),
+        ({"shards": 1, "link gradients": 3}, ShardingPlan(), 0.1, "expect a speedup of up to 3.1"),
+        ({"shards": 1, "link gradients": 3}, ShardingPlan(), 1.0, "or gradient accumulation"),
+        ({"whole 1": 4, "script": 1}, ShardingPlan({}, {1: "gradients"}), 0.1, "expect a speedup of up to 2.5"),
+        ({"whole 1": 1, "script": 5}, ShardingPlan({}, {1: "rows"}), 0.1, "--min-batch-norm"),
+        ({"shards": 3, "script": 2, "waiting": 1}, ShardingPlan(), 0.1, "every peer repeats this work"),
+        ({"shards": 1, "optimizer": 2, "script": 1}, ShardingPlan(), 0.1, "a fused optimizer"),
+        ({"shards": 1, "codec": 2, "link gradients": 1}, ShardingPlan(), 1.0, "on a fast link"),
     ],
 )
 def test_the_advice_is_for_the_largest_part_that_can_shrink(
-    clock: SimpleNamespace, seconds: dict[str, float], plan: Plan, compressed: float, ending: str
+    clock: SimpleNamespace, seconds: dict[str, float], plan: ShardingPlan, compressed: float, ending: str
 ) -> None:
-    gain, kind = Gain(0), Kind(1, "Net", 0)
-    kind.recipe, kind.compressed, kind.costs.trained_bytes = Recipe("", normalizes=True), compressed, 10**8
-    gain.kinds = [kind]
+    gain, kind = Profiler(0), CallSignature(1, "Net", 0)
+    kind.sharding_spec, kind.compressed, kind.costs.trained_bytes = ShardingSpec("", normalizes=True), compressed, 10**8
+    gain.signatures = [kind]
     gain.begin()
-    gain.see(View(plan, num_machines=4))
+    gain.see(DaemonReply(plan, num_machines=4))
     for account, each in seconds.items():
-        with gain.sheet.on(account):
+        with gain.breakdown.on(account):
             clock.now += each
     gain.add("alone", 4 * seconds.get("shards", 0))
     gain.step()
@@ -129,7 +129,7 @@ def test_the_advice_is_for_the_largest_part_that_can_shrink(
 
 
 def test_every_limit_has_a_name_in_the_metrics() -> None:
-    assert CURES.keys() == LIMITS.keys()
+    assert FIXES.keys() == BOTTLENECKS.keys()
 
 
 @pytest.mark.parametrize(
@@ -139,37 +139,37 @@ def test_every_limit_has_a_name_in_the_metrics() -> None:
 def test_latency_is_named_if_it_explains_the_time_on_the_link(
     clock: SimpleNamespace, round_trip: float, link_seconds: float, limit: str
 ) -> None:
-    gain, kind = Gain(0), Kind(1, "Net", 0)
-    kind.costs.trained_bytes, gain.kinds = 400_000, [kind]
+    gain, kind = Profiler(0), CallSignature(1, "Net", 0)
+    kind.costs.trained_bytes, gain.signatures = 400_000, [kind]
     gain.begin()
-    gain.see(View(num_machines=2, round_trip=round_trip))
-    with gain.sheet.on("link gradients"):
+    gain.see(DaemonReply(num_machines=2, round_trip=round_trip))
+    with gain.breakdown.on("link gradients"):
         clock.now += link_seconds
     gain.step()
-    gain.see(View())  # the other machine has ended
+    gain.see(DaemonReply())  # the other machine has ended
     gain.report_at_once()
     assert gain.report()[1].limit == limit
     assert ("40 ms per round trip" in gain.reason()) == (limit == "latency")
 
 
-def started(*kinds: Kind, plan: Plan | None = None) -> Gain:
+def started(*kinds: CallSignature, plan: ShardingPlan | None = None) -> Profiler:
     """Return the measurement of the first of two processes of a host."""
-    gain = Gain(0)
-    gain.kinds, gain.num_local = [*kinds], 2
+    gain = Profiler(0)
+    gain.signatures, gain.num_local = [*kinds], 2
     gain.begin()
-    gain.see(View(plan or Plan(), num_machines=2))
+    gain.see(DaemonReply(plan or ShardingPlan(), num_machines=2))
     return gain
 
 
-def kind_of(number: int, label: str, obstacle: str = "") -> Kind:
-    kind = Kind(number, label, 0)
-    kind.recipe, kind.costs.trained_bytes, kind.last_step = Recipe(obstacle), 1000, 99
+def kind_of(number: int, label: str, obstacle: str = "") -> CallSignature:
+    kind = CallSignature(number, label, 0)
+    kind.sharding_spec, kind.costs.trained_bytes, kind.last_step = ShardingSpec(obstacle), 1000, 99
     return kind
 
 
-def make_step(gain: Gain, clock: SimpleNamespace, seconds: dict[str, float]) -> None:
+def make_step(gain: Profiler, clock: SimpleNamespace, seconds: dict[str, float]) -> None:
     for account, each in seconds.items():
-        with gain.sheet.on(account):
+        with gain.breakdown.on(account):
             clock.now += each
     gain.steps += 1
     gain.step()
@@ -181,7 +181,7 @@ def test_the_advice_names_the_outer_module_that_cannot_be_sharded(
     clock: SimpleNamespace, largest: str, loader: float, option: str
 ) -> None:
     outer, inner = kind_of(1, "Detector", ARGUMENTS), kind_of(2, "Backbone")
-    gain = started(outer, inner, plan=Plan({}, {2: "short"}))
+    gain = started(outer, inner, plan=ShardingPlan({}, {2: "short"}))
     with gain.calling(outer, 1), gain.calling(inner, 1):
         gain.add("loader", loader)
     make_step(gain, clock, {"whole 1": 1, "whole 2": 1, largest: 3})
@@ -210,11 +210,11 @@ def test_the_time_in_a_loader_is_measured(clock: SimpleNamespace, monkeypatch: p
     monkeypatch.setattr("grapevine.script.shared_calls.loading.feed.time", clock)
     loader, skipping = DataLoader([1], collate_fn=collate), Mock(is_behind=False)  # type: ignore[arg-type,var-annotated]
     next(fed_iterator(loader, BatchFeed(loader, LoaderHistory("", "", 0), lambda: skipping, None)))
-    skipping.exchanges.gain.add.assert_called_once_with("loader", 2)
+    skipping.communicator.profiler.add.assert_called_once_with("loader", 2)
 
 
 def test_a_negligible_part_is_not_named_as_the_cause(clock: SimpleNamespace) -> None:
-    gain = started(kind_of(1, "Net"), plan=Plan({}, {1: "rows"}))
+    gain = started(kind_of(1, "Net"), plan=ShardingPlan({}, {1: "rows"}))
     make_step(gain, clock, {"whole 1": 0.001, "script": 1})
     assert gain.reason().startswith("100% of the step time goes to data loading and other")
 
@@ -224,9 +224,9 @@ def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
     clock: SimpleNamespace, link: float, cause: str
 ) -> None:
     kind = kind_of(1, "Net")
-    kind.costs.work, kind.costs.efficiency, kind.costs.laps.paces["whole"] = 1, 0.5, 1.0
-    kind.costs.laps.shared_accounts.update({"shards": 1.0, "link results": link})
-    gain = started(kind, plan=Plan({}, {1: "short"}))
+    kind.costs.work, kind.costs.efficiency, kind.costs.call_timer.paces["whole"] = 1, 0.5, 1.0
+    kind.costs.call_timer.sharded_accounts.update({"shards": 1.0, "link results": link})
+    gain = started(kind, plan=ShardingPlan({}, {1: "short"}))
     make_step(gain, clock, {"whole 1": 1})
     assert cause in gain.reason()
 
@@ -235,7 +235,7 @@ def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
 def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
     clock: SimpleNamespace, capsys: pytest.CaptureFixture[str], step_seconds: float
 ) -> None:
-    gain, view = started(kind_of(1, "Net", ARGUMENTS)), View(num_machines=2)
+    gain, view = started(kind_of(1, "Net", ARGUMENTS)), DaemonReply(num_machines=2)
     make_step(gain, clock, {"trials": 30})
     gain.see(view)
     assert not capsys.readouterr().err
@@ -257,18 +257,18 @@ def test_the_share_counts_time_if_only_a_small_module_is_sharded(clock: SimpleNa
 
 
 def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(clock: SimpleNamespace) -> None:
-    gain = Gain(0)
+    gain = Profiler(0)
     for account, seconds in {"start": 5, "trials": 2, "start waiting": 1}.items():
-        with gain.sheet.on(account):
+        with gain.breakdown.on(account):
             clock.now += seconds
     gain.begin()
-    gain.see(View(num_machines=2))
+    gain.see(DaemonReply(num_machines=2))
     make_steps(gain, clock, 10, alone=2.0)
-    with gain.sheet.on("trials"):  # of the final evaluation
+    with gain.breakdown.on("trials"):  # of the final evaluation
         clock.now += 2
     assert gain.gain == pytest.approx(2.0)
     assert gain.saved_seconds == pytest.approx(5.0)
-    assert total_sentence("the whole command", clock.now, 5.0) == (
+    assert total_speedup_message("the whole command", clock.now, 5.0) == (
         "speedup of the whole command: 1.25 (20.0 s; an estimated 25.0 s without Grapevine)"
     )
     gain.interrupt()

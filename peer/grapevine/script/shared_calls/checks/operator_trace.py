@@ -17,9 +17,9 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from grapevine.script.shared_calls.profile.recipe import HOOKS, KEEPS, MIXES, Contradicted
-from grapevine.script.shared_calls.trials.fixed_random import UNIFORM, replace_draw
-from grapevine.script.shared_calls.trials.rounding import jitter, roundoff_of
+from grapevine.script.shared_calls.checks.fixed_random import UNIFORM, replace_draw
+from grapevine.script.shared_calls.checks.rounding import jitter, roundoff_of
+from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, HOOKS, MIXES_SAMPLES, NotShardable
 from grapevine.system import torch_internals as internals
 
 #: The seed of the default generators during a check. A generator with another seed belongs to the script.
@@ -91,7 +91,7 @@ def _tensors(values: Iterable[Any]) -> list[Tensor]:
     return found
 
 
-class Seen:
+class OperatorTrace:
     """A summary of the operators that one run executed.
 
     Attributes:
@@ -113,7 +113,7 @@ class Seen:
         self.roundoff = self.scalar_roundoff = 0.0
 
 
-class Observer(internals.TorchDispatchMode):
+class OperatorTracer(internals.TorchDispatchMode):
     """A dispatch mode that traces one run and prevents side effects on tensors.
 
     Args:
@@ -131,14 +131,14 @@ class Observer(internals.TorchDispatchMode):
 
     def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], chance: float, jitters: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.seen = Seen()
+        self.seen = OperatorTrace()
         self.obstacle = ""
         self._chance = chance
         self._jitters = jitters
         self._created = set(map(_memory, statistics))
         self._sample_dependent = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
-    def has_made(self, tensor: Tensor) -> bool:
+    def owns_memory(self, tensor: Tensor) -> bool:
         """Return whether a tensor's memory belongs to this run, so that the run may modify it."""
         return _memory(tensor) in self._created
 
@@ -151,17 +151,17 @@ class Observer(internals.TorchDispatchMode):
     def stop(self, obstacle: str) -> NoReturn:
         """Abort the run, with the reason why it is not shardable."""
         self.obstacle = obstacle
-        raise Contradicted(obstacle)
+        raise NotShardable(obstacle)
 
     def before_write(self, *written: Any) -> None:
         """Abort the run if it is about to modify a tensor that it did not create."""
-        if not all(map(self.has_made, _tensors(written))):
-            self.stop(KEEPS)
+        if not all(map(self.owns_memory, _tensors(written))):
+            self.stop(HAS_SIDE_EFFECTS)
 
     def before_read(self, tensor: Tensor) -> None:
         """Abort the run if it converts a float that depends on the samples to Python. Such a value is usually logged, irreversibly."""
         if tensor.is_floating_point() and _memory(tensor) in self._sample_dependent:
-            self.stop(KEEPS)
+            self.stop(HAS_SIDE_EFFECTS)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         with internals.as_plain_tensors():  # a subclass has already seen the function that calls this operator
@@ -201,7 +201,7 @@ class Observer(internals.TorchDispatchMode):
             if info.sums and first.layout is torch.strided:
                 roundoff = roundoff_of(info.name, first)
                 seen.roundoff = max(seen.roundoff, roundoff)
-                if self._jitters and self.has_made(first):
+                if self._jitters and self.owns_memory(first):
                     jitter(first, roundoff)
         return result
 
@@ -216,9 +216,9 @@ class Observer(internals.TorchDispatchMode):
             self.before_write(named.get("running_mean"), named.get("running_var"))
         generator = named.get("generator")
         if generator is not None and generator.initial_seed() != SEED:
-            self.stop(KEEPS)
+            self.stop(HAS_SIDE_EFFECTS)
         if named.get("scale_grad_by_freq"):  # it couples the samples, which a small batch would rarely reveal
-            self.stop(MIXES)
+            self.stop(MIXES_SAMPLES)
         if info.dropout and named.get(info.dropout):
             self.seen.draws |= named.get("train", True)
             if info.dropout in options:
@@ -264,7 +264,7 @@ class _FunctionTracer(TorchFunctionMode):
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
-    def __init__(self, observer: Observer) -> None:
+    def __init__(self, observer: OperatorTracer) -> None:
         self._observer = observer
 
     def _run_hook(self, hook: Callable[[Tensor], object], gradient: Tensor) -> None:
@@ -278,7 +278,7 @@ class _FunctionTracer(TorchFunctionMode):
         if getattr(function, "__name__", "") in self._READING:
             observer.before_read(args[0])
         elif function in self._HOOKING:
-            if not observer.has_made(args[0]):
+            if not observer.owns_memory(args[0]):
                 observer.stop(HOOKS)
             args = args[0], partial(self._run_hook, args[1])
         elif function in self._ASSIGNING and not _is_alias(*args):
@@ -288,7 +288,7 @@ class _FunctionTracer(TorchFunctionMode):
         observer.before_write(args[1:3])
         # Activation checkpointing reruns the layer in the backward pass, where each peer would update the statistics from its own shard.
         if internals.backward_pass_id() >= 0:
-            observer.stop(KEEPS)
+            observer.stop(HAS_SIDE_EFFECTS)
         observer.seen.normalizes = True
         x = args[0]
         weight = options.get("weight")

@@ -22,7 +22,7 @@ from grapevine.training.devices import generator_state, is_accelerator
 MAX_CALLS: Final = 4096
 
 
-class Chance(NamedTuple):
+class CallSeeds(NamedTuple):
     """The random seeds of one forward pass.
 
     Attributes:
@@ -34,7 +34,7 @@ class Chance(NamedTuple):
     shuffle: int | None = None
 
 
-class Drawn(NamedTuple):
+class RngRecord(NamedTuple):
     """What is needed to repeat the random numbers of a forward pass.
 
     Attributes:
@@ -42,7 +42,7 @@ class Drawn(NamedTuple):
         pieces: The sample ranges of its shards.
     """
 
-    chance: Chance | None = None
+    chance: CallSeeds | None = None
     pieces: Sequence[range] = ()
 
 
@@ -69,17 +69,17 @@ def advance(device: torch.device, seed: int) -> None:
         torch.rand((), device=device)
 
 
-class Replays:
+class RngHistory:
     """The forward passes that used random numbers in the current and the previous step, keyed by the generator state before them."""
 
     def __init__(self) -> None:
-        self._new: dict[int, Drawn] = {}
-        self._old: dict[int, Drawn] = {}
+        self._new: dict[int, RngRecord] = {}
+        self._old: dict[int, RngRecord] = {}
 
-    def find(self, state: int) -> Drawn | None:
+    def find(self, state: int) -> RngRecord | None:
         return self._new.get(state, self._old.get(state))
 
-    def add(self, state: int, drawn: Drawn) -> None:
+    def add(self, state: int, drawn: RngRecord) -> None:
         if len(self._new) >= MAX_CALLS:
             self.step()
         self._new[state] = drawn

@@ -25,9 +25,9 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.checks.containers import ContainerSnapshot, is_renewed, is_same
+from grapevine.script.shared_calls.checks.contents import KINDS, ContentSnapshot
 from grapevine.script.shared_calls.tensors.trees import PLAIN
-from grapevine.script.shared_calls.trials.containers import Containers, is_renewed, is_same
-from grapevine.script.shared_calls.trials.contents import KINDS, Contents
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
 
@@ -53,7 +53,7 @@ _MISSING: Final = object()
 _USUAL: Final = frozenset(vars(nn.Module()))
 
 
-class Watch:
+class StateWatcher:
     """A snapshot of the Python state that a forward pass can reach.
 
     Args:
@@ -88,9 +88,9 @@ class Watch:
                 self._add(value, 1)
         for cls in {type(each) for each in (*layers, *objects)}:
             self._add_class(cls, 0)
-        self._contents = Contents(self._held)
+        self._contents = ContentSnapshot(self._held)
         self._script_layers = [each for each in layers if _script_classes(cast(type, type(each)))]
-        self._containers = Containers(self._dicts, self._collections)
+        self._containers = ContainerSnapshot(self._dicts, self._collections)
 
     def _add_layers(self, layers: Sequence[nn.Module]) -> None:
         """Watch the parameters, buffers, children, hooks and attributes of modules."""

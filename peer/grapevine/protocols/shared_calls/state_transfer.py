@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from grapevine.protocols.shared_calls.messages import Ask, Offer, Position, Status
+from grapevine.protocols.shared_calls.messages import PeerStatus, Position, ScriptRequest, StateOffer
 
 #: The backoff between two transfers doubles from the minimum to the maximum.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 300.0
@@ -24,7 +24,7 @@ HOLD_SECONDS: Final = 10.0
 STUCK_SECONDS: Final = 1.0
 
 
-class Copying:
+class StateTransfer:
     """Tracks this peer's download of the training state, from the request until the script loads it.
 
     Attributes:
@@ -39,7 +39,7 @@ class Copying:
 
     def __init__(self) -> None:
         self.donor: int | None = None
-        self.offer: Offer | None = None
+        self.offer: StateOffer | None = None
         self.file = ""
         self.has_state = False
         self.state_at: Position = ()
@@ -57,7 +57,7 @@ class Copying:
         """Whether a state is requested, on its way, or not loaded yet."""
         return self.donor is not None or self.has_state
 
-    def on_request(self, ask: Ask) -> None:
+    def on_request(self, ask: ScriptRequest) -> None:
         """Track the script's progress, and provide the checkpoint's state once the script starts to fast-forward."""
         if self.stored is not None:
             position, file = self.stored
@@ -71,18 +71,18 @@ class Copying:
         if ask.is_exact or ask.position > self.state_at:
             self.has_state = False
 
-    def potential_donors(self, others: Mapping[int, Status]) -> list[Status]:
+    def potential_donors(self, others: Mapping[int, PeerStatus]) -> list[PeerStatus]:
         """Return the peers that can send a state now, or after their own fast-forward to a checkpoint."""
         donors = self.donors(others)
         return [each for slot, each in others.items() if slot in donors or (each.is_resuming and not each.has_ended)]
 
-    def donors(self, others: Mapping[int, Status]) -> dict[int, Status]:
+    def donors(self, others: Mapping[int, PeerStatus]) -> dict[int, PeerStatus]:
         """Return the peers that can send a state."""
         return {
             slot: status for slot, status in others.items() if status.is_exact and slot not in self._excluded_donors
         }
 
-    def begin(self, others: Mapping[int, Status], is_at_head: bool, now: float) -> int | None:
+    def begin(self, others: Mapping[int, PeerStatus], is_at_head: bool, now: float) -> int | None:
         """Start a transfer if one is due, and return its donor.
 
         A running donor is used only after the backoff, and once the script has reached the end of the log (`is_at_head`). If all donors
@@ -102,7 +102,7 @@ class Copying:
         self._donor_moved_at = now
         return self.donor
 
-    def accept(self, peer: int, offer: Offer, now: float, *, is_low_on_memory: bool = False) -> bool:
+    def accept(self, peer: int, offer: StateOffer, now: float, *, is_low_on_memory: bool = False) -> bool:
         """Handle a donor's offer, and return whether to download the state.
 
         With `is_low_on_memory`, this peer can't catch up by computing full batches, so the cluster must wait for it.
@@ -133,7 +133,7 @@ class Copying:
         self._backoff_seconds = min(max(2 * self._backoff_seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
         self._next_at = now + max(self._backoff_seconds, COPY_COST * (now - self._began_at) if file else 0.0)
 
-    def check_donor(self, others: Mapping[int, Status], now: float) -> None:
+    def check_donor(self, others: Mapping[int, PeerStatus], now: float) -> None:
         """Cancel an unanswered request if the donor is unresponsive, behind or stuck. A running download is left alone."""
         if self.donor is None or self.offer is not None:
             return
@@ -153,7 +153,7 @@ class Copying:
         """Forget a disconnected peer, because its id can be reused."""
         self._excluded_donors.discard(peer)
 
-    def released(self, own: Status, others: Mapping[int, Status]) -> tuple[int, ...]:
+    def released(self, own: PeerStatus, others: Mapping[int, PeerStatus]) -> tuple[int, ...]:
         """Return the finished peers that may exit, because this peer needs neither their log nor their state."""
         donors = self.donors(others)
         can_do_without = own.has_ended or any(not each.has_ended for each in donors.values())
@@ -165,7 +165,7 @@ class Copying:
 
         return tuple(slot for slot, other in others.items() if other.has_ended and not is_needed(slot))
 
-    def take(self) -> tuple[Offer | None, str]:
+    def take(self) -> tuple[StateOffer | None, str]:
         """Return the offer and the path of the downloaded state, once. Otherwise return (None, "")."""
         if not self.file:
             return None, ""

@@ -9,15 +9,15 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from grapevine.script.shared_calls.profile.recipe import Join
+from grapevine.script.shared_calls.checks.rounding import error_of
+from grapevine.script.shared_calls.profile.sharding_spec import MergeRule
 from grapevine.script.shared_calls.tensors.rows import slice_samples
-from grapevine.script.shared_calls.trials.rounding import error_of
 
 #: Results with a smaller relative error are equal.
 EQUAL: Final = 1e-5
 
 
-def weight_of(join: Join, share: float, fraction: float) -> float:
+def weight_of(join: MergeRule, share: float, fraction: float) -> float:
     """Return the weight of a shard's output in the merged output.
 
     Args:
@@ -30,7 +30,7 @@ def weight_of(join: Join, share: float, fraction: float) -> float:
     return fraction if join == "same" else 1.0
 
 
-class Pieces(NamedTuple):
+class ShardSplit(NamedTuple):
     """A split of a batch into shards.
 
     Attributes:
@@ -41,7 +41,7 @@ class Pieces(NamedTuple):
     rows: Sequence[range]
     shares: Sequence[float] | None
 
-    def error(self, join: Join, whole: Tensor, parts: Sequence[Tensor]) -> float:
+    def error(self, join: MergeRule, whole: Tensor, parts: Sequence[Tensor]) -> float:
         """Return the relative error of merging `parts` with this rule, compared with `whole`. It is infinite if the rule does not apply."""
         if any(part.dim() != whole.dim() or part.dtype != whole.dtype for part in parts):
             return math.inf
@@ -63,13 +63,13 @@ class Pieces(NamedTuple):
         scale = sum(float(each.abs().float().norm()) for each in terms)
         return error_of(sum(terms, torch.zeros_like(whole)), whole, scale)
 
-    def best_join(self, whole: Tensor, parts: Sequence[Tensor]) -> Join:
+    def best_merge_rule(self, whole: Tensor, parts: Sequence[Tensor]) -> MergeRule:
         """Return the merge rule with the smallest error. In a tie, the more likely rule wins."""
-        joins = possible_joins(whole, parts)
+        joins = possible_merge_rules(whole, parts)
         return min(joins, key=lambda join: max(self.error(join, whole, parts), EQUAL)) if joins[1:] else joins[0]
 
 
-def possible_joins(whole: Tensor, parts: Sequence[Tensor]) -> list[Join]:
+def possible_merge_rules(whole: Tensor, parts: Sequence[Tensor]) -> list[MergeRule]:
     """Return the merge rules that fit the shapes, the most likely one first."""
     sizes = (enumerate(zip(part.shape, whole.shape, strict=False)) for part in parts)
     if dims := [dim for each in sizes for dim, (a, b) in each if a != b]:
@@ -78,7 +78,7 @@ def possible_joins(whole: Tensor, parts: Sequence[Tensor]) -> list[Join]:
     return ["mean", "same", "sum"] if not whole.dim() and whole.any() else ["same", "sum", "mean"]
 
 
-def is_telling(result: Tensor, join: Join) -> bool:
+def varies_with_samples(result: Tensor, join: MergeRule) -> bool:
     """Return whether an output varies with the samples, so that it could reveal a dependency between them."""
     if isinstance(join, int):
         return bool(result.numel()) and not torch.equal(result, result.narrow(join, 0, 1).expand_as(result))

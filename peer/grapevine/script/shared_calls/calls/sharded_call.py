@@ -19,12 +19,12 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Division
-from grapevine.script.shared_calls.calls.shards import Shard, Shards
-from grapevine.script.shared_calls.exchanges import Exchanges, Sum
-from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.protocols.shared_calls.messages import ShardSizes
+from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner
+from grapevine.script.shared_calls.communicator import AllReduceRequest, Communicator
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
-from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, captured
+from grapevine.script.shared_calls.reduction.gradients import BackwardPass, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.graphs import backward
 from grapevine.script.shared_calls.tensors.rows import slice_samples
@@ -36,7 +36,7 @@ from grapevine.system.torch_internals import (
 )
 
 
-class Output(NamedTuple):
+class ShardedOutput(NamedTuple):
     """Describes how to assemble an output of a sharded forward pass, or a tensor derived from one.
 
     Attributes:
@@ -52,7 +52,7 @@ class Output(NamedTuple):
     fill: float = 0.0
 
 
-_GradOutputs = Sequence[tuple[Output, Tensor]]
+_GradOutputs = Sequence[tuple[ShardedOutput, Tensor]]
 
 
 class _BackwardState:
@@ -67,17 +67,17 @@ class _BackwardState:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.grad_outputs: list[tuple[Output, Tensor]] = []
+        self.grad_outputs: list[tuple[ShardedOutput, Tensor]] = []
         self.shards: list[Shard] = []
         self.aliases: list[Tensor] = []
 
 
-class DividedCall:
+class ShardedCall:
     """A completed sharded forward pass, which can gather its outputs and run its backward pass.
 
     Attributes:
-        exchanges: The interface to the other peers.
-        kind: The call signature.
+        communicator: The interface to the other peers.
+        signature: The call signature.
         shards: Computes any shard on this peer.
         sources: The peer that computed each shard, by sample range. Empty if every peer computes all shards.
         pieces: The sample ranges of all shards.
@@ -87,23 +87,23 @@ class DividedCall:
 
     def __init__(
         self,
-        exchanges: Exchanges,
+        communicator: Communicator,
         pending: PendingGradients,
-        kind: Kind,
-        shards: Shards,
+        signature: CallSignature,
+        shards: ShardRunner,
         sources: Mapping[range, int],
         pieces: Sequence[range],
     ) -> None:
-        self.exchanges = exchanges
-        self.kind = kind
+        self.communicator = communicator
+        self.signature = signature
         self.shards = shards
         self.sources = sources
         self.pieces = pieces
         self._pass = _BackwardState(-1)
         self.large_results: list[weakref.ref[Any]] = []
-        self.was_exact = exchanges.is_exact
+        self.was_exact = communicator.is_exact
         self._pending = pending
-        self._shard_sizes: Division = {}
+        self._shard_sizes: ShardSizes = {}
         for rows, peer in sorted(sources.items(), key=lambda pair: pair[1]):
             self._shard_sizes[peer] = self._shard_sizes.get(peer, 0) + len(rows)
 
@@ -113,7 +113,7 @@ class DividedCall:
 
     def timed(self) -> AbstractContextManager[None]:
         """Return a context whose duration counts towards this forward pass."""
-        return self.exchanges.gain.sheet.also_in(self.kind.costs.laps.accounts)
+        return self.communicator.profiler.breakdown.also_record_in(self.signature.costs.call_timer.accounts)
 
     def collect(
         self, like: Sequence[Tensor], dims: Sequence[int], values: Callable[[range], Sequence[Tensor | None]]
@@ -142,23 +142,23 @@ class DividedCall:
                             target = slice_samples(target, dim, rows, self.shards.size)
                         target.add_(value.detach().as_subclass(Tensor).to("cpu", torch.float32))
 
-        with self.timed(), self.exchanges.inside(), torch.no_grad():
+        with self.timed(), self.communicator.inside(), torch.no_grad():
             if self.sources:
-                name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._shard_sizes}"
-                total = self.exchanges.add_up(
-                    Sum(
+                name = f"{self.signature.number} {[tuple(each.shape) for each in like]} {self._shard_sizes}"
+                total = self.communicator.all_reduce(
+                    AllReduceRequest(
                         name,
-                        self.kind.number,
+                        self.signature.number,
                         Fingerprint(),
                         self._shard_sizes,
                         sum(sizes),
                         lambda peers, vector: write(self._shards_of(peers), vector),
                     )
                 )
-                if self.exchanges.is_exact:
-                    self.kind.costs.num_exchanges += 1
-                    self.kind.costs.result_bytes += 4 * sum(sizes)
-            elif self.exchanges.is_exact:
+                if self.communicator.is_exact:
+                    self.signature.costs.num_exchanges += 1
+                    self.signature.costs.result_bytes += 4 * sum(sizes)
+            elif self.communicator.is_exact:
                 total = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
                 write(self.pieces, total)
             else:
@@ -188,17 +188,17 @@ class DividedCall:
             self._pass = _BackwardState(backward_pass_id())
         return self._pass
 
-    def inner_gradient(self, inputs: Sequence[Tensor], output: Output, value: Tensor) -> Tensor | None:
+    def inner_gradient(self, inputs: Sequence[Tensor], output: ShardedOutput, value: Tensor) -> Tensor | None:
         """Return the gradient that an output receives from the outputs computed from it, or None if the script can't observe it."""
         current_pass = self.current_pass
         if not current_pass.grad_outputs or (
             _is_plain_backward() and not (value.retains_grad or has_hooks((), [value]))
         ):
             return None
-        self.kind.is_whole = True
-        if not self.exchanges.is_exact:
+        self.signature.is_whole = True
+        if not self.communicator.is_exact:
             return 0 * value
-        with self.exchanges.inside("shards again"):
+        with self.communicator.inside("shards again"):
             with torch.enable_grad():
                 inner = [output.select(shard) for shard in self._recompute_all_shards(inputs, current_pass)]
             found = self._differentiate(current_pass, inner, retain_graph=True)
@@ -226,17 +226,17 @@ class DividedCall:
         current_pass = self.current_pass
         self._pass = _BackwardState(-1)
         grad_outputs = current_pass.grad_outputs
-        exchanges = self.exchanges
+        communicator = self.communicator
         trained = self.shards.trained
         is_ordinary = _is_plain_backward()
         if not is_ordinary:
-            self.kind.is_whole = True
+            self.signature.is_whole = True
         if not grad_outputs:
             return [None] * (len(inputs) + len(trained))
         # The script can register hooks after the forward pass.
-        if self.kind.is_whole or not self.sources or (exchanges.is_exact and has_hooks((), trained)):
-            if exchanges.is_exact:
-                with exchanges.inside("shards again"):
+        if self.signature.is_whole or not self.sources or (communicator.is_exact and has_hooks((), trained)):
+            if communicator.is_exact:
+                with communicator.inside("shards again"):
                     self._recompute_all_shards(inputs, current_pass)
                     return self._differentiate(current_pass, current_pass.aliases, retain_graph=False)
             if not is_ordinary and self.shards.has_snapshot:
@@ -245,7 +245,7 @@ class DividedCall:
                 self._pending.add_zeros(trained)
             return [*(_expanded_zeros(each) if is_ordinary else 0 * each for each in inputs), *[None] * len(trained)]
         # The log of a restarted peer lists the shards of its previous process. A fast-forward does not recompute them.
-        own = self._shards_of([exchanges.slot]) if exchanges.is_exact else []
+        own = self._shards_of([communicator.slot]) if communicator.is_exact else []
         found: dict[range, list[Tensor | None]] = {}
 
         def compute() -> None:
@@ -256,17 +256,17 @@ class DividedCall:
                 self._backward_shard(rows, grad_outputs, gradients)
 
         num_bytes = self.shards.num_bytes + sum(grad_output.nbytes for _, grad_output in grad_outputs)
-        backward_pass = Backward(
-            self.kind, trained, self._shard_sizes, [grad_output for _, grad_output in grad_outputs], num_bytes, add
+        backward_pass = BackwardPass(
+            self.signature, trained, self._shard_sizes, [grad_output for _, grad_output in grad_outputs], num_bytes, add
         )
-        before = exchanges.gain.sheet.read()["shards again"]
+        before = communicator.profiler.breakdown.read()["shards again"]
         seconds = self._pending.run(backward_pass, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
         if own:
-            self.kind.costs.backward += seconds
+            self.signature.costs.backward += seconds
             # Recomputation does not count, because a single machine would have kept its graph.
-            recompute_seconds = exchanges.gain.sheet.read()["shards again"] - before
+            recompute_seconds = communicator.profiler.breakdown.read()["shards again"] - before
             fraction = sum(map(len, own)) / self.shards.size
-            exchanges.gain.add_shard(self.kind, fraction, max(seconds - recompute_seconds, 0.0))
+            communicator.profiler.add_shard(self.signature, fraction, max(seconds - recompute_seconds, 0.0))
         gradients = (
             self.collect(
                 inputs,
@@ -344,7 +344,7 @@ class DividedCall:
             self._pending.placeholders.is_used = True
         return [_CallNode.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
 
-    def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
+    def attach(self, tokens: Sequence[Tensor], output: ShardedOutput, value: Tensor) -> Tensor:
         """Return a full-batch output as a tensor in the script's graph.
 
         Args:
@@ -356,7 +356,7 @@ class DividedCall:
             return value
         return _OutputNode.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
 
-    def token_of(self, token: Sequence[Tensor], output: Output, value: Tensor) -> list[Tensor]:
+    def dependency_token(self, token: Sequence[Tensor], output: ShardedOutput, value: Tensor) -> list[Tensor]:
         """Return a token that links an output to the outputs computed from it, or an empty list if it needs no gradient."""
         if not (token and value.requires_grad):
             return []
@@ -373,9 +373,9 @@ def _is_plain_backward() -> bool:
     return backward_reaches_all_leaves() and not torch.is_grad_enabled()
 
 
-def _call_of(context: Any) -> DividedCall:
+def _call_of(context: Any) -> ShardedCall:
     """Return the forward pass of an autograd node. Like torch, release it unless the graph is retained."""
-    call: DividedCall | None = context.call
+    call: ShardedCall | None = context.call
     if call is None:
         raise RuntimeError(
             "Trying to backward through the graph a second time; specify retain_graph=True in the first backward pass"
@@ -389,7 +389,7 @@ class _CallNode(torch.autograd.Function):
     """The autograd node of the forward pass itself. It runs after all outputs received their gradients."""
 
     @staticmethod
-    def forward(context: Any, call: DividedCall, num_inputs: int, *tensors: Tensor | nn.Parameter) -> Tensor:
+    def forward(context: Any, call: ShardedCall, num_inputs: int, *tensors: Tensor | nn.Parameter) -> Tensor:
         context.call = call
         context.inputs = tensors[:num_inputs]
         return torch.zeros((), device="cpu")
@@ -403,7 +403,7 @@ class _CallNode(torch.autograd.Function):
         with call.timed():
             gradients = call.backward(inputs)
             num_edges = len(context.needs_input_grad) - 2
-        if len(gradients) > num_edges and call.exchanges.is_exact and backward_reaches_all_leaves():
+        if len(gradients) > num_edges and call.communicator.is_exact and backward_reaches_all_leaves():
             # The script built this graph during a fast-forward, so only the first parameter has an edge.
             with torch.enable_grad():
                 backward(call.shards.trained[1:], gradients[num_edges:])
@@ -414,7 +414,7 @@ class _OutputNode(torch.autograd.Function):
     """The autograd node of one output. It stores the incoming gradient for `_CallNode`."""
 
     @staticmethod
-    def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
+    def forward(context: Any, call: ShardedCall, output: ShardedOutput, value: list[Tensor], *tokens: Tensor) -> Tensor:
         context.call = call
         context.output = output
         context.set_materialize_grads(False)
@@ -435,7 +435,7 @@ class _DependencyNode(torch.autograd.Function):
     """The autograd node between an output and the outputs computed from it. Its backward pass runs after all of theirs."""
 
     @staticmethod
-    def forward(context: Any, call: DividedCall, node: Any, output: Output, value: Tensor) -> Tensor:
+    def forward(context: Any, call: ShardedCall, node: Any, output: ShardedOutput, value: Tensor) -> Tensor:
         context.call = call
         context.held = (node, output, value)
         return torch.zeros((), device="cpu")

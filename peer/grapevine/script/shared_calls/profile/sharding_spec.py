@@ -9,28 +9,28 @@ import textwrap
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from grapevine.script.shared_calls.profile.counts import Counts
-from grapevine.script.shared_calls.tensors.trees import Form
+from grapevine.script.shared_calls.profile.counts import CountingRules
+from grapevine.script.shared_calls.tensors.trees import OutputStructure
 
-KEEPS: Final = "its forward pass has side effects"
+HAS_SIDE_EFFECTS: Final = "its forward pass has side effects"
 HOOKS: Final = "it has hooks"
 ARGUMENTS: Final = "its arguments have no common batch dimension"
 RESULTS: Final = "its outputs are not plain tensors"
-MIXES: Final = "its samples depend on each other"
-ONE_ROW: Final = "its batches have one sample"
-UNCLEAR: Final = "its outputs are the same for all samples"
+MIXES_SAMPLES: Final = "its samples depend on each other"
+ONE_SAMPLE: Final = "its batches have one sample"
+CONSTANT_OUTPUTS: Final = "its outputs are the same for all samples"
 SCRIPTED: Final = "it contains TorchScript, whose state the shardability check can't inspect"
-MEANS: Final = "it computes a mean with unknown sample weights"
+UNKNOWN_MEAN_WEIGHTS: Final = "it computes a mean with unknown sample weights"
 SHAPES: Final = "the dimensions of its outputs depend on the batch size"
 UNCHECKED: Final = "its shardability check would exceed the time budget"
 #: With these obstacles, every peer must run the forward pass itself, and can't take its outputs from the log.
-IMPURE: Final = (KEEPS, HOOKS, RESULTS)
+IMPURE: Final = (HAS_SIDE_EFFECTS, HOOKS, RESULTS)
 
 #: How one output of the shards is merged: concatenated along this dimension, identical on all shards, summed, or averaged.
-Join: TypeAlias = int | Literal["same", "sum", "mean"]
+MergeRule: TypeAlias = int | Literal["same", "sum", "mean"]
 
 
-class Contradicted(Exception):
+class NotShardable(Exception):
     """Raised when a check or a shard shows that a forward pass can't be sharded. Its argument is the obstacle."""
 
 
@@ -39,7 +39,7 @@ def raising(error: Exception) -> str:
     return f"a shard of its batch raises {type(error).__name__} ({textwrap.shorten(str(error), 160)})"
 
 
-class Recipe(NamedTuple):
+class ShardingSpec(NamedTuple):
     """Describes how to shard the forward passes of one call signature.
 
     Arguments and outputs are identified by their index after flattening.
@@ -57,32 +57,32 @@ class Recipe(NamedTuple):
         fills: Whether the model writes its outputs into the dict that is its first argument, and returns that dict.
         on_host: The outputs that are on the CPU although the module is not. Devices are not stored, because they vary between peers.
         depends: For each output, the other outputs on which it depends.
-        twins: For each output that repeats an earlier one, the index of that one.
+        output_aliases: For each output that repeats an earlier one, the index of that one.
         counters: The names of the numeric variables outside the module that the forward pass changes.
     """
 
     obstacle: str
-    form: Form | None = None
+    form: OutputStructure | None = None
     draws: bool = False
     normalizes: bool = False
     cuts: Mapping[int, int] = {}
-    joins: tuple[Join, ...] = ()
-    counts: Counts = {}  # noqa: RUF012
+    joins: tuple[MergeRule, ...] = ()
+    counts: CountingRules = {}  # noqa: RUF012
     min_rows: int = 1
     num_rows: int = 0
     fills: bool = False
     on_host: frozenset[int] = frozenset()
     depends: Mapping[int, frozenset[int]] = {}
-    twins: Mapping[int, int] = {}
+    output_aliases: Mapping[int, int] = {}
     counters: frozenset[str] = frozenset()
 
-    def refused(self, obstacle: str) -> Recipe:
+    def refused(self, obstacle: str) -> ShardingSpec:
         """Return a copy that forbids sharding for this reason."""
         return self._replace(obstacle=obstacle, form=None if obstacle in IMPURE else self.form)
 
-    def divides_like(self, other: Recipe | None) -> bool:
+    def shards_like(self, other: ShardingSpec | None) -> bool:
         """Return whether both allow sharding, and split the arguments and merge the outputs in the same way."""
         if other is None or self.form is None or other.form is None or self.obstacle or other.obstacle:
             return False
         is_same = (self.cuts, self.joins, self.normalizes) == (other.cuts, other.joins, other.normalizes)
-        return is_same and self.twins == other.twins and self.form.matches(other.form)
+        return is_same and self.output_aliases == other.output_aliases and self.form.matches(other.form)

@@ -16,9 +16,9 @@ from weakref import WeakSet
 from torch import nn
 
 from grapevine.protocols.shared_calls.messages import Position
-from grapevine.script.shared_calls.exchanges import Exchanges
-from grapevine.script.shared_calls.profile.kinds import Kind
-from grapevine.script.shared_calls.profile.recipe import ONE_ROW, UNCHECKED, UNCLEAR
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.profile.sharding_spec import CONSTANT_OUTPUTS, ONE_SAMPLE, UNCHECKED
+from grapevine.script.shared_calls.profile.signatures import CallSignature
 
 #: An inner module with this fraction of the parameters is the body of its model, as inside a wrapper that logs the loss.
 BODY: Final = 0.9
@@ -28,7 +28,7 @@ FIRST_CALLS: Final = 2
 TRAINING_PASSES, EVALUATION_PASSES = 6, 3
 
 
-class Admission:
+class CheckScheduler:
     """Schedules shardability checks within a time budget. It tracks nested forward passes, to tell models from their submodules."""
 
     def __init__(self) -> None:
@@ -46,58 +46,64 @@ class Admission:
         finally:
             self._module_stack.pop()
 
-    def is_free(self, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
+    def is_free(self, signature: CallSignature, module: nn.Module, *, is_training: bool) -> bool:
         """Return whether the budget does not apply: to the first check of a model or of its body, and after a fast-forward."""
-        if not kind.due:
+        if not signature.due:
             return True
-        if not (kind.is_first and kind.costs.num_calls <= FIRST_CALLS):
+        if not (signature.is_first and signature.costs.num_calls <= FIRST_CALLS):
             return False
         if not self._module_stack:
             self._submodules.update(each for each in module.modules() if each is not module)
             return is_training or module not in self._submodules  # `generate` calls the encoder of a model directly
         # The body waits for the second call, in which the whole model may pass.
-        is_child = len(self._module_stack) == 1 and is_training and kind.costs.num_calls == FIRST_CALLS
+        is_child = len(self._module_stack) == 1 and is_training and signature.costs.num_calls == FIRST_CALLS
         return is_child and self._is_main(module)
 
-    def admits(self, exchanges: Exchanges, kind: Kind, module: nn.Module, *, is_training: bool) -> bool:
+    def admits(
+        self, communicator: Communicator, signature: CallSignature, module: nn.Module, *, is_training: bool
+    ) -> bool:
         """Return the decision of the cluster about a check that is not free. It takes a round trip to the leader."""
-        is_new = kind.recipe is None
-        call = exchanges.position[:2]
+        is_new = signature.sharding_spec is None
+        call = communicator.position[:2]
         # One refusal stands for the later inner modules. A late peer repeats failed checks at other calls, so these ask separately.
-        is_queued = kind.is_unchecked and exchanges.is_nested
+        is_queued = signature.is_unchecked and communicator.is_nested
         if is_queued and self._refused_at.get(is_new) == call:
             return False
-        may_overdraw = is_training and self._is_main(module) and not _has_failed_variant(kind, exchanges.gain.kinds)
-        seconds = self._needed_seconds(kind, is_training=is_training, may_overdraw=may_overdraw)
+        may_overdraw = (
+            is_training
+            and self._is_main(module)
+            and not _has_failed_variant(signature, communicator.profiler.signatures)
+        )
+        seconds = self._needed_seconds(signature, is_training=is_training, may_overdraw=may_overdraw)
         # A checkpoint without decisions is from a version that ran all checks at once.
-        proposal = not exchanges.is_exact or exchanges.budget.allows(time.monotonic(), seconds)
-        is_admitted = exchanges.agree(f"check {kind.number}", proposal=proposal)
+        proposal = not communicator.is_exact or communicator.budget.allows(time.monotonic(), seconds)
+        is_admitted = communicator.agree(f"check {signature.number}", proposal=proposal)
         if is_queued and not is_admitted:
             self._refused_at[is_new] = call
         return is_admitted
 
-    def _needed_seconds(self, kind: Kind, *, is_training: bool, may_overdraw: bool) -> float:
+    def _needed_seconds(self, signature: CallSignature, *, is_training: bool, may_overdraw: bool) -> float:
         """Return the balance that a check needs. That is its expected duration, which is unknown in the first call."""
-        if kind.recipe is None:
+        if signature.sharding_spec is None:
             return math.inf
-        if may_overdraw and kind.recipe.obstacle in (UNCHECKED, UNCLEAR):
+        if may_overdraw and signature.sharding_spec.obstacle in (UNCHECKED, CONSTANT_OUTPUTS):
             return 0.0  # it may overdraw the budget, because nearly all of the speedup depends on it
-        if kind.is_unchecked:
-            return kind.unchecked_seconds * (TRAINING_PASSES if is_training else EVALUATION_PASSES)
-        return kind.doubts.trial_seconds
+        if signature.is_unchecked:
+            return signature.unchecked_seconds * (TRAINING_PASSES if is_training else EVALUATION_PASSES)
+        return signature.recheck_policy.last_check_seconds
 
     def _is_main(self, module: nn.Module) -> bool:
         """Return whether a module is the outermost model, or holds nearly all of its parameters."""
         return not self._module_stack or _num_parameters(module) >= BODY * _num_parameters(self._module_stack[0])
 
 
-def _has_failed_variant(kind: Kind, kinds: Sequence[Kind]) -> bool:
+def _has_failed_variant(signature: CallSignature, signatures: Sequence[CallSignature]) -> bool:
     """Return whether this model has failed a check with other arguments. A detector has many such variants, and all of them fail."""
     return any(
-        (other.label, other.costs.trained_bytes) == (kind.label, kind.costs.trained_bytes)
-        and other.recipe is not None
-        and other.recipe.obstacle not in ("", UNCHECKED, UNCLEAR, ONE_ROW)
-        for other in kinds
+        (other.label, other.costs.trained_bytes) == (signature.label, signature.costs.trained_bytes)
+        and other.sharding_spec is not None
+        and other.sharding_spec.obstacle not in ("", UNCHECKED, CONSTANT_OUTPUTS, ONE_SAMPLE)
+        for other in signatures
     )
 
 

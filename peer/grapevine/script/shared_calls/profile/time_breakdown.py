@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from grapevine.members.script_status import TIME_PARTS
 
 
-class Timesheet:
+class TimeBreakdown:
     """Attributes every moment of a script to exactly one account, so that the accounts sum to its run time.
 
     An account is a category from `TIME_PARTS`, optionally followed by a space and a detail, such as "link gradients".
@@ -49,8 +49,8 @@ class Timesheet:
             self._stack.pop()
 
     @contextmanager
-    def also_in(self, accounts: defaultdict[str, float]) -> Iterator[None]:
-        """Also record the breakdown of a `with` block in the given dict, excluding nested `also_in` blocks."""
+    def also_record_in(self, accounts: defaultdict[str, float]) -> Iterator[None]:
+        """Also record the breakdown of a `with` block in the given dict, excluding nested `also_record_in` blocks."""
         self._charge_elapsed()
         outer = self._extra_accounts
         self._extra_accounts = accounts
@@ -97,7 +97,7 @@ class Timesheet:
             self._extra_accounts[account] += seconds
 
 
-def parts_of(accounts: Mapping[str, float]) -> dict[str, float]:
+def seconds_by_category(accounts: Mapping[str, float]) -> dict[str, float]:
     """Return the total seconds of each category in `TIME_PARTS`. Keys that are not accounts are ignored."""
     parts = dict.fromkeys(TIME_PARTS, 0.0)
     for account, seconds in accounts.items():

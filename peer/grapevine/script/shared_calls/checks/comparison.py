@@ -22,21 +22,27 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from grapevine.script.shared_calls.checks.joins import (
+    EQUAL,
+    ShardSplit,
+    possible_merge_rules,
+    varies_with_samples,
+    weight_of,
+)
+from grapevine.script.shared_calls.checks.operator_trace import OperatorTrace
+from grapevine.script.shared_calls.checks.rounding import SMALL_COUNT, error_of
+from grapevine.script.shared_calls.checks.sandbox import RunResult, SandboxOptions
 from grapevine.script.shared_calls.profile import counts
-from grapevine.script.shared_calls.profile.recipe import (
-    MIXES,
+from grapevine.script.shared_calls.profile.sharding_spec import (
+    CONSTANT_OUTPUTS,
+    MIXES_SAMPLES,
     RESULTS,
     SHAPES,
-    UNCLEAR,
-    Contradicted,
-    Join,
-    Recipe,
+    MergeRule,
+    NotShardable,
+    ShardingSpec,
 )
-from grapevine.script.shared_calls.tensors.rows import cut_rows, slice_samples
-from grapevine.script.shared_calls.trials.joins import EQUAL, Pieces, is_telling, possible_joins, weight_of
-from grapevine.script.shared_calls.trials.observing import Seen
-from grapevine.script.shared_calls.trials.rounding import SMALL_COUNT, error_of
-from grapevine.script.shared_calls.trials.sandbox import How, Run
+from grapevine.script.shared_calls.tensors.rows import slice_arguments, slice_samples
 
 #: An error may exceed the measured rounding error by this factor.
 MARGIN: Final = 3.0
@@ -50,43 +56,45 @@ NUM_PROBES: Final = 3
 EXTREMES: Final = (1e-4, 1 - 1e-4)
 
 
-class Comparison:
+class ShardComparison:
     """Compares the outputs and gradients of a full batch with those of its shards.
 
-    Its methods raise `Contradicted` if they differ, and propagate the module's own errors.
+    Its methods raise `NotShardable` if they differ, and propagate the module's own errors.
 
     Args:
         run: Runs the module in a sandbox.
         leaves: The flattened arguments.
         cuts: The batch dimension of each argument that has one, by leaf index.
         size: The batch size.
-        first_rows: Samples that the probe batch must include.
+        required_samples: Samples that the probe batch must include.
     """
 
     def __init__(
         self,
-        run: Callable[[Sequence[Any], How], Run],
+        run: Callable[[Sequence[Any], SandboxOptions], RunResult],
         leaves: list[Any],
         cuts: Mapping[int, int],
         size: int,
-        first_rows: Sequence[int],
+        required_samples: Sequence[int],
     ) -> None:
         self.cuts = cuts
         self.size = size
         self._compute = run
         self._leaves = leaves
-        self._first_rows = first_rows
-        self._chance = How().chance
-        self._spec = Recipe("")
+        self._required_samples = required_samples
+        self._chance = SandboxOptions().chance
+        self._spec = ShardingSpec("")
         self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
         self._independent: set[int] = set()  # the outputs that passed the independence test
-        self._shard_runs: list[Run] = []  # the shards of the full batch, if the gradient comparison can reuse them
+        self._shard_runs: list[
+            RunResult
+        ] = []  # the shards of the full batch, if the gradient comparison can reuse them
 
-    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+    def _run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
         return self._compute(leaves, options._replace(chance=self._chance))
 
-    def begin(self, count: int = 0, shift: int = 0) -> Run:
+    def begin(self, count: int = 0, shift: int = 0) -> RunResult:
         """Choose a probe batch, and run it forward and backward.
 
         Args:
@@ -95,15 +103,15 @@ class Comparison:
         """
         count = min(count or (3 if self.size >= 8 else 2), self.size)
         spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
-        rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
-        self._probe = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
+        rows = sorted([*dict.fromkeys([*self._required_samples, *spread])][:count])
+        self._probe = slice_arguments(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
         self._probe_size = count
-        self._probe_run = self._run(self._probe, How(seeds=_grad_outputs))
+        self._probe_run = self._run(self._probe, SandboxOptions(seeds=_grad_outputs))
         return self._probe_run
 
-    def complete(self, recipe: Recipe) -> Recipe:
+    def complete(self, sharding_spec: ShardingSpec) -> ShardingSpec:
         """Run the remaining experiments, and return the sharding spec with a merge rule for each output."""
-        self._spec = recipe._replace(num_rows=self.size)
+        self._spec = sharding_spec._replace(num_rows=self.size)
         size = self.size
         while True:
             try:
@@ -116,7 +124,7 @@ class Comparison:
         try:
             self._compare_probe(1)
         except Exception as error:  # `squeeze` and others treat a single sample differently
-            if self.size < 4 or (isinstance(error, Contradicted) and error.args[0] != SHAPES):
+            if self.size < 4 or (isinstance(error, NotShardable) and error.args[0] != SHAPES):
                 raise
             self.begin(5)
             self._compare_probe(2)
@@ -124,17 +132,17 @@ class Comparison:
 
     def _compare_batch(self, size: int) -> None:
         """Compare the outputs of the first `size` samples with those of two shards."""
-        leaves = cut_rows(self._leaves, self.cuts, range(size))
-        whole = self._probe_run if self._probe_size == self.size else self._run(leaves, How())
+        leaves = slice_arguments(self._leaves, self.cuts, range(size))
+        whole = self._probe_run if self._probe_size == self.size else self._run(leaves, SandboxOptions())
         # An odd split point cuts through groups of related samples, such as pairs.
         split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1
         halves = range(split), range(split, size)
         if whole.gradients:
             self._compare_with_gradients(halves)
         else:
-            self._compare(leaves, whole, [How(self.cuts, rows) for rows in halves])
-        if not any(map(is_telling, whole.results, self._spec.joins)):
-            raise Contradicted(UNCLEAR)
+            self._compare(leaves, whole, [SandboxOptions(self.cuts, rows) for rows in halves])
+        if not any(map(varies_with_samples, whole.results, self._spec.joins)):
+            raise NotShardable(CONSTANT_OUTPUTS)
 
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
         """Compare the outputs if the probe batch is the full batch, and compute the shards' gradients in the same runs.
@@ -143,12 +151,14 @@ class Comparison:
         gradients are reused if the guesses were right.
         """
         whole = self._probe_run
-        guesses: dict[range, tuple[tuple[Join, ...], float]] = {}
+        guesses: dict[range, tuple[tuple[MergeRule, ...], float]] = {}
 
-        def seeds(rows: range, results: list[Tensor], seen: Seen) -> list[Tensor | None]:
+        def seeds(rows: range, results: list[Tensor], seen: OperatorTrace) -> list[Tensor | None]:
             if len(results) != len(whole.results):
-                raise Contradicted(RESULTS)
-            joins = tuple(possible_joins(each, [part])[0] for each, part in zip(whole.results, results, strict=True))
+                raise NotShardable(RESULTS)
+            joins = tuple(
+                possible_merge_rules(each, [part])[0] for each, part in zip(whole.results, results, strict=True)
+            )
             pairs = zip(seen.denominators, whole.seen.denominators, strict=False)
             share = next((own / total for own, total in pairs if total and own != total), len(rows) / self.size)
             found = self._weighted_grad_outputs(rows, joins, share)
@@ -162,13 +172,15 @@ class Comparison:
 
         def is_right(rows: range) -> bool:
             joins, share = guesses.get(rows, ((), 0.0))
-            recipe = self._spec
-            return joins == recipe.joins and (
+            sharding_spec = self._spec
+            return joins == sharding_spec.joins and (
                 "mean" not in joins
-                or math.isclose(share, self._weight_in_mean(recipe.counts, self._probe, rows), rel_tol=EQUAL)
+                or math.isclose(share, self._weight_in_mean(sharding_spec.counts, self._probe, rows), rel_tol=EQUAL)
             )
 
-        runs = self._compare(self._probe, whole, [How(self.cuts, rows, partial(seeds, rows)) for rows in halves])
+        runs = self._compare(
+            self._probe, whole, [SandboxOptions(self.cuts, rows, partial(seeds, rows)) for rows in halves]
+        )
         self._shard_runs = runs if all(map(is_right, halves)) else []
 
     def _compare_probe(self, split: int) -> None:
@@ -178,13 +190,13 @@ class Comparison:
         if self._probe_size == self.size and not (self._probe_run.gradients or self._probe_run.seen.decides):
             return
         for number in range(1, NUM_PROBES + 1):
-            shard_options = [How(self.cuts, rows, partial(self._grad_outputs_of, rows)) for rows in halves]
+            shard_options = [SandboxOptions(self.cuts, rows, partial(self._grad_outputs_of, rows)) for rows in halves]
             pieces = self._shard_runs or self._compare(self._probe, self._probe_run, shard_options)
             self._shard_runs = []
             if self._has_same_gradients(pieces):
                 break
             if number == NUM_PROBES:
-                raise Contradicted(MIXES)
+                raise NotShardable(MIXES_SAMPLES)
             self.begin(self._probe_size, number)
         if self._probe_run.seen.decides:
             self._compare_branches(halves)
@@ -194,40 +206,40 @@ class Comparison:
         usual = self._probe_run.results
         for chance in EXTREMES:
             self._chance = chance
-            self._probe_run = run = self._run(self._probe, How())
+            self._probe_run = run = self._run(self._probe, SandboxOptions())
             if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
                 self._independent.clear()
-                self._compare(self._probe, run, [How(self.cuts, rows) for rows in halves])
+                self._compare(self._probe, run, [SandboxOptions(self.cuts, rows) for rows in halves])
 
     def repeats_results(self) -> bool:
         """Return whether a second consecutive forward pass has the same outputs as the first."""
-        again = self._run(self._probe, How(repeats=True)).results
+        again = self._run(self._probe, SandboxOptions(repeats=True)).results
         return max(map(error_of, again, self._probe_run.results), default=0.0) <= EQUAL
 
-    def _compare(self, leaves: list[Any], whole: Run, shard_options: Sequence[How]) -> list[Run]:
+    def _compare(self, leaves: list[Any], whole: RunResult, shard_options: Sequence[SandboxOptions]) -> list[RunResult]:
         """Run two shards, and compare their merged outputs with those of the full batch. The first comparison chooses the merge rules.
 
         Returns:
             The runs of the shards, without their outputs to save memory.
         """
         if _has_nan(whole):
-            raise Contradicted(UNCLEAR)
+            raise NotShardable(CONSTANT_OUTPUTS)
         runs = [self._run(leaves, options) for options in shard_options]
-        recipe = self._spec
+        sharding_spec = self._spec
         halves = [options.rows for options in shard_options if isinstance(options.rows, range)]
-        if not all(recipe.form and run.form.matches(recipe.form) for run in (whole, *runs)):
-            raise Contradicted(RESULTS)
+        if not all(sharding_spec.form and run.form.matches(sharding_spec.form) for run in (whole, *runs)):
+            raise NotShardable(RESULTS)
         denominators = [run.seen.denominators for run in (whole, *runs)]
         rules = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
-        rules = None if rules is None else counts.narrow(recipe.counts, rules)
-        pieces = Pieces(
+        rules = None if rules is None else counts.narrow(sharding_spec.counts, rules)
+        pieces = ShardSplit(
             halves, None if rules is None else [self._weight_in_mean(rules, leaves, rows) for rows in halves]
         )
         columns = [(each, [run.results[number] for run in runs]) for number, each in enumerate(whole.results)]
         if any(part.dim() != each.dim() for each, parts in columns for part in parts):
-            raise Contradicted(SHAPES)
-        joins = recipe.joins or tuple(pieces.best_join(*column) for column in columns)
-        self._spec = recipe._replace(joins=joins, counts=recipe.counts if rules is None else rules)
+            raise NotShardable(SHAPES)
+        joins = sharding_spec.joins or tuple(pieces.best_merge_rule(*column) for column in columns)
+        self._spec = sharding_spec._replace(joins=joins, counts=sharding_spec.counts if rules is None else rules)
         errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
         del columns
         runs = [run._replace(results=[]) for run in runs]
@@ -239,16 +251,16 @@ class Comparison:
                 and self._is_rounding_error(unequal, leaves, whole)
             )
             if not is_rounding:
-                raise Contradicted(MIXES)
+                raise NotShardable(MIXES_SAMPLES)
         return runs
 
-    def _weight_in_mean(self, rules: counts.Counts, leaves: list[Any], rows: range) -> float:
+    def _weight_in_mean(self, rules: counts.CountingRules, leaves: list[Any], rows: range) -> float:
         """Return the weight of these samples in a mean over the batch."""
         return float(counts.weights_of(rules, leaves, self.cuts)[0][rows.start : rows.stop].sum())
 
     # Independence tests, which keep the batch shape fixed
 
-    def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
+    def _are_independent(self, numbers: set[int], leaves: list[Any], whole: RunResult, size: int) -> bool:
         """Return whether the outputs with these indices treat samples independently. Each test covers all outputs that it applies to."""
         joins = self._spec.joins
         errors: dict[int, float] = {}
@@ -260,16 +272,16 @@ class Comparison:
         if max(errors.values(), default=0.0) <= EQUAL:
             return True
         # A kernel that uses atomic additions is nondeterministic. Then the limit is the difference between two identical runs.
-        again = self._run(leaves, How()).results
+        again = self._run(leaves, SandboxOptions()).results
         return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
 
-    def _errors_of_kept_rows(self, leaves: list[Any], whole: Run, size: int) -> dict[int, float]:
+    def _errors_of_kept_rows(self, leaves: list[Any], whole: RunResult, size: int) -> dict[int, float]:
         """Return how much the per-sample outputs of the first quarter of the batch change when the other samples are replaced.
 
         The replacement is the last kept sample, so a batch that is sorted by length stays sorted.
         """
         kept = range(-(-size // 4))
-        run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
+        run = self._run(leaves, SandboxOptions(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
         # If inner shapes depend on the data, as in a mixture of experts, the two runs round differently and can't be compared.
         errors = {}
         for number, join in enumerate(self._spec.joins):
@@ -285,7 +297,7 @@ class Comparison:
         terms = {number: list[Tensor]() for number in numbers}
         paths = set()
         for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
-            run = self._run(self._probe, How(self.cuts, pair))
+            run = self._run(self._probe, SandboxOptions(self.cuts, pair))
             paths.add(run.seen.path)
             for number in numbers:
                 weight = weight_of(self._spec.joins[number], float(shares[pair].sum()), 1.0)
@@ -303,7 +315,7 @@ class Comparison:
 
     # Rounding errors
 
-    def _is_rounding_error(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
+    def _is_rounding_error(self, errors: Mapping[int, float], leaves: list[Any], whole: RunResult) -> bool:
         """Return whether rounding explains these errors. Its effect is measured on the probe batch, and if necessary on `leaves`."""
 
         def explains() -> bool:
@@ -319,9 +331,9 @@ class Comparison:
                 self._measure_rounding(leaves, whole)
         return explains()
 
-    def _measure_rounding(self, leaves: list[Any], plain: Run) -> None:
+    def _measure_rounding(self, leaves: list[Any], plain: RunResult) -> None:
         """Repeat the run `plain` with injected rounding errors, and record how much its outputs and gradients change."""
-        run = self._run(leaves, How(seeds=_grad_outputs if plain.gradients else None, jitters=True))
+        run = self._run(leaves, SandboxOptions(seeds=_grad_outputs if plain.gradients else None, jitters=True))
         noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
         self._noise = [*map(max, noise, self._noise or noise)]
         if plain.gradients:
@@ -337,7 +349,7 @@ class Comparison:
             rows, self._spec.joins, self._weight_in_mean(self._spec.counts, self._probe, rows)
         )
 
-    def _weighted_grad_outputs(self, rows: range, joins: Sequence[Join], share: float) -> list[Tensor | None]:
+    def _weighted_grad_outputs(self, rows: range, joins: Sequence[MergeRule], share: float) -> list[Tensor | None]:
         """Return a shard's share of the probe batch's `grad_outputs`. `share` is the shard's weight in a mean."""
         seeds: list[Tensor | None] = []
         for grad_output, join in zip(_grad_outputs(self._probe_run.results), joins, strict=True):
@@ -352,13 +364,13 @@ class Comparison:
                 )
         return seeds
 
-    def _has_same_gradients(self, pieces: Sequence[Run]) -> bool:
+    def _has_same_gradients(self, pieces: Sequence[RunResult]) -> bool:
         """Return whether the gradients of the two shards sum to those of the probe batch, up to rounding."""
         if not self._probe_run.gradients:
             return True
         expected, first, second = (torch.stack(run.gradients) for run in (self._probe_run, *pieces))
         if not expected.isfinite().all():
-            raise Contradicted(UNCLEAR)
+            raise NotShardable(CONSTANT_OUTPUTS)
         errors = _gradient_errors(first + second, expected)
 
         def explains() -> bool:
@@ -370,7 +382,7 @@ class Comparison:
         return explains()
 
 
-def _has_nan(run: Run) -> bool:
+def _has_nan(run: RunResult) -> bool:
     return any(each.is_floating_point() and each.numel() and each.max().isnan() for each in run.results)
 
 

@@ -12,10 +12,16 @@ from collections import defaultdict, deque
 from typing import Final
 
 from grapevine.balancing.medians import median
-from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Cost, Obstacle
-from grapevine.script.shared_calls.profile.doubts import Doubts
-from grapevine.script.shared_calls.profile.laps import Laps
-from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, MIXES, ONE_ROW, UNCHECKED, Recipe
+from grapevine.protocols.shared_calls.messages import SMALL_BYTES, CallCost, Obstacle
+from grapevine.script.shared_calls.profile.call_timer import CallTimer
+from grapevine.script.shared_calls.profile.recheck_policy import RecheckPolicy
+from grapevine.script.shared_calls.profile.sharding_spec import (
+    ARGUMENTS,
+    MIXES_SAMPLES,
+    ONE_SAMPLE,
+    UNCHECKED,
+    ShardingSpec,
+)
 from grapevine.script.shared_calls.tensors.inventory import ReusableInventory
 
 #: Rates are computed from this many recent forward passes.
@@ -23,10 +29,10 @@ NUM_RATES: Final = 7
 #: The first forward pass includes warm-up, so it counts as a measurement only if it takes longer than this.
 LONG_SECONDS: Final = 0.02
 #: The assumed rate of a peer doubles after each such period without a shard, so that it gets a shard and is measured again.
-DOUBT_SECONDS: Final = 30.0
+REMEASURE_SECONDS: Final = 30.0
 
 
-class Costs:
+class CallStatistics:
     """The measured compute time and communication volume of one call signature on this peer.
 
     Attributes:
@@ -42,8 +48,8 @@ class Costs:
         gradient_bytes: The total size of the all-reduced gradients.
         forward: The total seconds of this peer's sharded forward passes.
         backward: The total seconds of this peer's sharded backward passes.
-        laps: Compares sharded and replicated passes, including communication.
-        whole_backward: The duration of the last replicated backward pass, as a multiple of its forward pass.
+        call_timer: Compares sharded and replicated passes, including communication.
+        replicated_backward_ratio: The duration of the last replicated backward pass, as a multiple of its forward pass.
         efficiency: The throughput on shards, as a fraction of the throughput on full batches.
     """
 
@@ -60,8 +66,8 @@ class Costs:
         self.gradient_bytes = 0.0
         self.forward = 0.0
         self.backward = 0.0
-        self.laps = Laps()
-        self.whole_backward = 0.0
+        self.call_timer = CallTimer()
+        self.replicated_backward_ratio = 0.0
         self._replicated_rates: deque[float] = deque(maxlen=NUM_RATES)
         self._shard_rates: deque[float] = deque(maxlen=NUM_RATES)
         self._shard_at = 0.0  # when the last shard ended
@@ -74,7 +80,7 @@ class Costs:
         if work >= self.work or not self.num_calls % NUM_RATES:
             self.rows, self.work = rows, work
 
-    def add_whole(self, work: float, seconds: float) -> None:
+    def add_replicated(self, work: float, seconds: float) -> None:
         """Record the duration of a replicated forward pass. Several in a row discard the outdated shard rates."""
         self._replicated_rates.append(work / max(seconds, 1e-7))
         self._is_measured = len(self._replicated_rates) > 1 or seconds > LONG_SECONDS
@@ -84,17 +90,17 @@ class Costs:
 
     def add_shard(self, work: float, seconds: float) -> None:
         """Record the duration of a forward pass on this peer's shard."""
-        if time.monotonic() > self._shard_at + DOUBT_SECONDS:
+        if time.monotonic() > self._shard_at + REMEASURE_SECONDS:
             self._shard_rates.clear()
         self._shard_rates.append(work / max(seconds, 1e-7))
         self._shard_at = time.monotonic()
         self.forward = self.forward + seconds
         self._num_replicated = 0
-        if (rate := self.shard_rate) and self.whole_rate:
-            self.efficiency = min(rate / self.whole_rate, 1.0)
+        if (rate := self.shard_rate) and self.replicated_rate:
+            self.efficiency = min(rate / self.replicated_rate, 1.0)
 
     @property
-    def whole_rate(self) -> float:
+    def replicated_rate(self) -> float:
         """The best recent rate on full batches, or 0 if it is unknown."""
         return max(self._replicated_rates) if self._is_measured else 0.0
 
@@ -103,13 +109,13 @@ class Costs:
         """The median recent rate on shards. It is 0 until three are measured, because a new input shape is slow at first."""
         if len(self._shard_rates) < 3:
             return 0.0
-        idle_periods = (time.monotonic() - self._shard_at) // DOUBT_SECONDS
+        idle_periods = (time.monotonic() - self._shard_at) // REMEASURE_SECONDS
         return median(self._shard_rates) * 2 ** min(idle_periods, 10)
 
     @property
     def factor(self) -> float:
         """The duration of forward plus backward pass, as a multiple of the forward pass."""
-        return 1 + (self.backward / self.forward if self.backward and self.forward else self.whole_backward)
+        return 1 + (self.backward / self.forward if self.backward and self.forward else self.replicated_backward_ratio)
 
     @property
     def seconds(self) -> float:
@@ -117,15 +123,15 @@ class Costs:
 
         The first passes include warm-up. Until later ones are measured, a full batch is assumed to be at least as efficient as a shard.
         """
-        whole = self.laps.paces["whole"] or (self.whole_rate and self.factor / self.whole_rate)
-        if self.laps.is_warm:
+        whole = self.call_timer.paces["whole"] or (self.replicated_rate and self.factor / self.replicated_rate)
+        if self.call_timer.is_warm:
             return self.work * whole
         paces = whole, self.shard_rate and self.factor / self.shard_rate
         return self.work * min(filter(None, paces), default=0.0)
 
     def _obstacle(self, result_bytes: float) -> Obstacle:
         """Return the bottleneck that cost the sharded passes the most time."""
-        accounts = self.laps.shared_accounts
+        accounts = self.call_timer.sharded_accounts
         lost = defaultdict[Obstacle, float](float)
         lost["short"] = accounts["sharing"] + accounts["shards"] * (1 - self.efficiency)
         lost["waiting"] = accounts["waiting"]
@@ -135,7 +141,7 @@ class Costs:
         lost["again"] = accounts["shards again"]
         return max(lost, key=lost.__getitem__)
 
-    def report(self, min_rows: int, steps: int) -> Cost:
+    def report(self, min_rows: int, steps: int) -> CallCost:
         """Return the average costs per forward pass, from which the leader makes the sharding plan.
 
         Args:
@@ -143,34 +149,34 @@ class Costs:
             steps: The optimizer steps since the first forward pass. One all-reduce per step is assumed until one is measured.
         """
         if count := self.num_shared:
-            exchanges = (self.num_exchanges + self.num_sums) / count
+            communicator = (self.num_exchanges + self.num_sums) / count
             results = self.result_bytes / count
             gradients = self.gradient_bytes / count
         else:
-            exchanges = 1.0
+            communicator = 1.0
             results = self.result_bytes
             gradients = 0.0
         if self.trained_bytes and not self.num_sums:
             sums = min(max(steps, 1) / max(self.num_calls, 1), 1.0)
-            exchanges = exchanges + sums
+            communicator = communicator + sums
             gradients = sums * self.trained_bytes
-        return Cost(
+        return CallCost(
             self.rows,
             min_rows,
-            self.shard_rate or self.whole_rate,
+            self.shard_rate or self.replicated_rate,
             self.seconds,
-            self.work * self.laps.paces["shared"],
-            exchanges,
+            self.work * self.call_timer.paces["shared"],
+            communicator,
             results,
             gradients,
             self.max_rows,
-            self.laps.count,
-            self.laps.num_shared,
+            self.call_timer.count,
+            self.call_timer.num_shared,
             self._obstacle(results),
         )
 
 
-class Kind:
+class CallSignature:
     """The state of one call signature: the forward passes of one module with similar arguments.
 
     Attributes:
@@ -179,12 +185,12 @@ class Kind:
         first_step: The first step in which it occurred.
         last_step: The most recent step in which it occurred.
         costs: Its measured costs.
-        recipe: How to shard it, or why that is impossible. None before the first shardability check.
+        sharding_spec: How to shard it, or why that is impossible. None before the first shardability check.
         due: The number of the forward pass that gets the first check, or the next one after a failure.
         is_first: Whether it is the first signature of its module, or the first one that trains.
         unchecked_seconds: The duration of a forward pass before the first check.
-        doubts: Schedules additional checks while it is sharded.
-        untried_step: The step of the first sharded forward pass since the last check.
+        recheck_policy: Schedules additional checks while it is sharded.
+        first_unchecked_step: The step of the first sharded forward pass since the last check.
         draws: Whether it uses random numbers. The first check that finds the output structure sets this, so all peers agree on it.
         is_whole: Whether it must be replicated because its backward pass needs all samples on every peer.
         whole_seconds: The total time of its replicated passes.
@@ -194,20 +200,20 @@ class Kind:
         self.number = number
         self.label = label
         self.first_step = self.last_step = first_step
-        self.costs = Costs()
-        self.recipe: Recipe | None = None
+        self.costs = CallStatistics()
+        self.sharding_spec: ShardingSpec | None = None
         self.due: float = 1
         self.is_first = False
         self.unchecked_seconds = 0.0
-        self.doubts = Doubts()
-        self.untried_step: int | None = None
+        self.recheck_policy = RecheckPolicy()
+        self.first_unchecked_step: int | None = None
         self.draws: bool | None = None
         self._retry_delay = 1  # forward passes between the next failed check and its retry
         self.inventory: ReusableInventory | None = None  # cached during a fast-forward
-        self.was_tried_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
+        self.was_checked_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
         self.is_whole = False
         self.whole_seconds = 0.0
-        self.outer: Kind | None = None  # the outermost enclosing module that can't be sharded
+        self.outer: CallSignature | None = None  # the outermost enclosing module that can't be sharded
         self.is_in_step = False  # whether it trains or occurs in most steps, unlike an occasional evaluation
         self._num_steps = 0  # the steps in which it occurred
         self.compressed = 1.0  # the fraction of its gradient's bytes that would remain if the user added --compress
@@ -215,7 +221,7 @@ class Kind:
     def add_call(self, rows: int, work: int, step: int, *, is_training: bool) -> None:
         """Record the start of a forward pass. A new step or an evaluation pass ends the previous timing interval."""
         if step != self.last_step or not is_training:
-            self.costs.laps.end()
+            self.costs.call_timer.end()
         self.costs.add_call(rows, work)
         if step != self.last_step:
             self._num_steps += 1
@@ -225,30 +231,30 @@ class Kind:
 
     @property
     def is_unchecked(self) -> bool:
-        return self.recipe is None or self.recipe.obstacle == UNCHECKED
+        return self.sharding_spec is None or self.sharding_spec.obstacle == UNCHECKED
 
     def postpone(self) -> None:
         """Postpone the check that is due, and replicate until then. The delay grows, because each request costs a round trip."""
         count = self.costs.num_calls
         self.due = count + 1 + count // 8 if self.is_unchecked else 2 * count
-        self.recipe = self.recipe or Recipe(UNCHECKED)
+        self.sharding_spec = self.sharding_spec or ShardingSpec(UNCHECKED)
 
-    def learn(self, recipe: Recipe) -> None:
+    def learn(self, sharding_spec: ShardingSpec) -> None:
         """Record the result of a shardability check.
 
         A failure that may be temporary, such as a cache being filled, is rechecked at growing intervals. A dependency between samples
         is final, because it could recur unnoticed.
         """
-        self.recipe = recipe
+        self.sharding_spec = sharding_spec
         self.due = math.inf
-        if recipe.obstacle not in ("", MIXES, ONE_ROW, ARGUMENTS):
+        if sharding_spec.obstacle not in ("", MIXES_SAMPLES, ONE_SAMPLE, ARGUMENTS):
             self.due = self.costs.num_calls + self._retry_delay
             self._retry_delay = 4 * self._retry_delay
-        if self.draws is None and recipe.form is not None:
-            self.draws = recipe.draws
+        if self.draws is None and sharding_spec.form is not None:
+            self.draws = sharding_spec.draws
 
     def refuse(self, obstacle: str) -> None:
         """Stop sharding until the next check, because a shard contradicted the result of the last one."""
-        assert self.recipe is not None
-        if not self.recipe.obstacle:
-            self.learn(self.recipe.refused(obstacle))
+        assert self.sharding_spec is not None
+        if not self.sharding_spec.obstacle:
+            self.learn(self.sharding_spec.refused(obstacle))

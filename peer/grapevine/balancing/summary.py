@@ -6,17 +6,17 @@ from collections.abc import Iterator
 from typing import Final
 
 #: A speedup is poor below this scaling efficiency (the speedup divided by the number of peers).
-GOOD: Final = 0.75
+GOOD_EFFICIENCY: Final = 0.75
 #: The speedup is reported after this many seconds with the same number of peers.
-NEWS_SECONDS: Final = 10.0
+ADVICE_SECONDS: Final = 10.0
 
 
 def is_poor(gain: float, num_machines: int) -> bool:
     """Return whether the speedup is so low that the bottleneck should be reported."""
-    return num_machines > 1 and gain < GOOD * num_machines
+    return num_machines > 1 and gain < GOOD_EFFICIENCY * num_machines
 
 
-def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
+def steps_message(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
     """Return the message with the number of steps, their duration and this peer's share of the samples.
 
     The share is `own` of `total` samples. It is capped at 100%, because `own` counts recomputed samples twice.
@@ -26,7 +26,7 @@ def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float
     return f"{num_steps} {unit} in {seconds:.1f} s{share}"
 
 
-def total_sentence(what: str, seconds: float, saved: float) -> str:
+def total_speedup_message(what: str, seconds: float, saved: float) -> str:
     """Return the message with the end-to-end speedup.
 
     Args:
@@ -38,7 +38,7 @@ def total_sentence(what: str, seconds: float, saved: float) -> str:
     return f"speedup of {what}: {alone / seconds:.2f} ({seconds:.1f} s; an estimated {alone:.1f} s without Grapevine)"
 
 
-def gain_sentences(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
+def speedup_messages(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
     """Yield the message with the speedup, and then the one with the bottleneck if there is any.
 
     Args:

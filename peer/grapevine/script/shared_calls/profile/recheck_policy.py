@@ -14,8 +14,8 @@ from typing import Final
 #: Routine checks may take this fraction of the shards' compute time if a watched value changed since the last check, otherwise half.
 BUDGET: Final = 0.01
 #: After this many distinct combinations, the options are treated as data and trigger no more checks.
-MAX_SWITCHES: Final = 16
-MAX_SIGNALS: Final = 1024
+MAX_OPTION_COMBINATIONS: Final = 16
+MAX_WATCHED_VALUES: Final = 1024
 
 
 @dataclass
@@ -34,14 +34,14 @@ class _WatchedValue:
     patience: int = 0
 
 
-class Doubts:
+class RecheckPolicy:
     """Schedules the repeated shardability checks of one call signature.
 
     In all methods, `call` is the number of the current forward pass.
 
     Attributes:
         is_urgent: Whether a check must run before the next sharded forward pass.
-        trial_seconds: The duration of the last check.
+        last_check_seconds: The duration of the last check.
     """
 
     def __init__(self) -> None:
@@ -50,19 +50,19 @@ class Doubts:
         self._watched: dict[Hashable, _WatchedValue] = {}
         self._has_changed = False
         self._last_checked_call = 0
-        self.trial_seconds = 0.0
+        self.last_check_seconds = 0.0
         self._computed_at_check = 0.0
 
-    def see_switches(self, switches: int) -> None:
+    def observe_options(self, switches: int) -> None:
         """Require a check if this combination of options, given as a hash, has not passed one yet."""
-        if switches not in self._checked_options and len(self._checked_options) < MAX_SWITCHES:
+        if switches not in self._checked_options and len(self._checked_options) < MAX_OPTION_COMBINATIONS:
             self.is_urgent = True
 
     def see(self, call: int, values: Mapping[Hashable, object]) -> None:
         """Update the watched values, and require a check if one changed after it had been stable."""
         for name, value in values.items():
             if (watched := self._watched.get(name)) is None:
-                if len(self._watched) < MAX_SIGNALS:
+                if len(self._watched) < MAX_WATCHED_VALUES:
                     self._watched[name] = _WatchedValue(value, call)
             elif watched.value != value:
                 if call - watched.since >= watched.patience and call != self._last_checked_call:
@@ -77,14 +77,14 @@ class Doubts:
         if self.is_urgent or call == self._last_checked_call:
             return self.is_urgent
         fraction = BUDGET if self._has_changed else BUDGET / 2
-        is_affordable = (computed - self._computed_at_check) * fraction >= self.trial_seconds
+        is_affordable = (computed - self._computed_at_check) * fraction >= self.last_check_seconds
         if not is_affordable:
             return False
         # Multiples of a power of two make all peers check in the same forward pass, so they don't wait for each other in turn.
         interval = 1 << ((call - self._last_checked_call).bit_length() - 1)
         return call % interval == 0
 
-    def add_trial(self, call: int, computed: float, seconds: float, switches: int | None, *, is_same: bool) -> None:
+    def record_check(self, call: int, computed: float, seconds: float, switches: int | None, *, is_same: bool) -> None:
         """Record a completed shardability check.
 
         Args:
@@ -100,6 +100,6 @@ class Doubts:
             self._checked_options.add(switches)
         self._last_checked_call = call
         self._computed_at_check = computed
-        self.trial_seconds = seconds
+        self.last_check_seconds = seconds
         self.is_urgent = False
         self._has_changed = False

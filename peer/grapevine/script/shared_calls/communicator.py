@@ -5,7 +5,7 @@ event's position. The leader stores the outcome at each position in a replicated
 
 - `lookup` reads an entry of the log.
 - `gather` all-gathers the outputs of a sharded forward pass.
-- `add_up` all-reduces a vector.
+- `all_reduce` all-reduces a vector.
 - `open_stream` starts an all-reduce before the vector is complete, to overlap it with the backward pass.
 
 If the cluster can't deliver a result, the peer computes it locally. Log entries carry a fingerprint of the weights, inputs and optimizer
@@ -30,29 +30,29 @@ from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     START,
-    Ask,
-    Compute,
-    Division,
-    Entry,
-    Fact,
+    BroadcastWeights,
+    ComputeShards,
+    FingerprintReport,
     GroupOffer,
     GroupPlan,
-    Heal,
-    Mark,
+    LogEntry,
     Message,
     Notice,
     Position,
+    Replicate,
     Role,
-    Shards,
-    Whole,
+    ScriptRequest,
+    ShardReport,
+    ShardSizes,
+    SharedValue,
     encode,
     join,
 )
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.drift import Drift, is_slight
-from grapevine.script.shared_calls.link import REPORT_SECONDS, Link
+from grapevine.script.shared_calls.drift import DriftDetector, is_slight
+from grapevine.script.shared_calls.link import REPORT_SECONDS, DaemonLink
 from grapevine.script.shared_calls.profile.budget import TimeBudget
-from grapevine.script.shared_calls.profile.gain import Gain
+from grapevine.script.shared_calls.profile.profiler import Profiler
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
@@ -60,17 +60,18 @@ from grapevine.system.torch_internals import backward_pass_id
 
 #: The index at which a forward pass's outputs are logged, after all its nested passes. All-reduces use the indices above it.
 LAST: Final = 1 << 40
-#: A mismatched peer leaves if it needs more than `MAX_STRIKES` copies of the state within `HEALED_CALLS` training forward passes.
-MAX_STRIKES: Final = 3
-HEALED_CALLS: Final = 100
+#: A mismatched peer leaves if it needs more than `MAX_STATE_COPIES` copies of the state within `MISMATCH_WINDOW_CALLS`
+#: training forward passes.
+MAX_STATE_COPIES: Final = 3
+MISMATCH_WINDOW_CALLS: Final = 100
 #: A peer that runs out of memory in a forward pass waits this long for another peer's outputs.
-OTHERS_SECONDS: Final = 30.0
+OUT_OF_MEMORY_WAIT_SECONDS: Final = 30.0
 #: The interval at which the fingerprints of replicated forward passes are compared between peers.
 MARK_SECONDS: Final = 1.0
 #: The name of a compressed all-reduce ends with this text and the compression ratio.
 RATIO: Final = " ratio "
 
-UNLIKE_GPUS: Final = (
+DIFFERENT_GPUS: Final = (
     "Different GPU models draw different random numbers from one seed; in that case draw them on the CPU"
 )
 OWN_CLOCK: Final = "If the script depends on elapsed time, read the time with grapevine.clock()"
@@ -83,7 +84,7 @@ DIFFERENT: Final = {
     "weights": (
         "different weights; it may have been disconnected, or have different labels or options, a faulty device, or a checkpoint of its own"
     ),
-    "start": f"different weights at the start; it may have a different seed, or a checkpoint that the other peers lack. {UNLIKE_GPUS}",
+    "start": f"different weights at the start; it may have a different seed, or a checkpoint that the other peers lack. {DIFFERENT_GPUS}",
     "inputs": "different data in a forward pass; use the same script, options and data on all peers, or --split loader",
     "results": "different inputs in a forward pass, from its data or from the outputs of an earlier forward pass",
     "labels": "a different loss or different labels; use the same script, options and data on all peers",
@@ -92,7 +93,7 @@ DIFFERENT: Final = {
 OTHER_TRAINING: Final = (
     "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
-OTHER_BEGINNING: Final = {
+CHECKPOINT_MISMATCHES: Final = {
     "settings": "has different optimizer options, such as the learning rate",
     "weights": "starts with different weights, perhaps from a checkpoint of its own",
     "inputs": "has a different model or a different first batch",
@@ -100,11 +101,11 @@ OTHER_BEGINNING: Final = {
 NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current weights is left; restart the training"
 
 
-class Needless(SystemExit):
+class PeerNotNeeded(SystemExit):
     """Ends an additional peer of a host, whose results are no longer needed because the host's first peer has ended."""
 
 
-class Sum(NamedTuple):
+class AllReduceRequest(NamedTuple):
     """Describes a vector to all-reduce.
 
     Attributes:
@@ -124,7 +125,7 @@ class Sum(NamedTuple):
     name: str
     kind: int
     fingerprint: Fingerprint
-    rows: Division
+    rows: ShardSizes
     size: int
     fill: Callable[[Sequence[int], Tensor], object]
     seconds: float = 0.0
@@ -133,9 +134,9 @@ class Sum(NamedTuple):
     dtype: torch.dtype = torch.float32
     are_factors: bool = False
 
-    def shards(self, position: Position) -> Shards:
+    def shards(self, position: Position) -> ShardReport:
         """Return the message for the leader, still without this peer's contribution."""
-        return Shards(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
+        return ShardReport(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
             size=self.size,
             may_round=self.are_gradients,
             seconds=self.seconds,
@@ -145,20 +146,20 @@ class Sum(NamedTuple):
         )
 
 
-class Stream(NamedTuple):
+class StreamedAllReduce(NamedTuple):
     """An all-reduce that was announced to the leader while its vector is still being filled.
 
     Attributes:
         vector: The buffer, in memory shared with the daemon.
         role: Waits for the leader's answer and returns this peer's role. It returns "" if the vector already holds the result, and
-            None if the peers must fall back to `add_up`. Call it before the next request, and before using the vector.
+            None if the peers must fall back to `all_reduce`. Call it before the next request, and before using the vector.
     """
 
     vector: Tensor
     role: Callable[[], Role | None]
 
 
-class Exchanges:
+class Communicator:
     """Runs collective operations through the daemon, and tracks the script's position in the replicated log.
 
     Args:
@@ -173,7 +174,7 @@ class Exchanges:
         settings: The optimizer options, such as the learning rate, for fingerprints.
         status: The template for the next request. Other classes set some of its fields.
         on_reply: Called after each reply of the daemon.
-        on_behind: Called when a fast-forward starts.
+        on_fast_forward: Called when a fast-forward starts.
         before_event: Callbacks that run before each event that is not nested in a forward pass.
         has_zeros: Whether the current fast-forward has given the script zeros in place of real values.
         ratio: The compression ratio, or 0 without `--compress`.
@@ -182,15 +183,15 @@ class Exchanges:
 
     def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
         self.slot = slot
-        self.link = Link(connection, self._on_daemon_lost)
-        self.gain = Gain(slot)
-        self.drift = Drift()
+        self.link = DaemonLink(connection, self._on_daemon_lost)
+        self.profiler = Profiler(slot)
+        self.drift = DriftDetector()
         self.position: Position = (0, 0)
         self.is_exact = True
         self.settings: tuple[float, ...] = ()
-        self.status = Ask(())
+        self.status = ScriptRequest(())
         self.on_reply: Callable[[], object] = lambda: None
-        self.on_behind: Callable[[], object] = lambda: None
+        self.on_fast_forward: Callable[[], object] = lambda: None
         self.before_event: list[Callable[[], object]] = []
         self.has_zeros = False
         self.ratio = 0.0
@@ -202,11 +203,11 @@ class Exchanges:
         self._num_all_reduces = 0  # all-reduces since the last event
         self._recent_mismatches: list[int] = []
         self._fingerprint_sent_at = -math.inf
-        self.met_at = time.monotonic()  # when the last exchange ended
+        self.last_exchange_at = time.monotonic()  # when the last exchange ended
 
     @property
     def budget(self) -> TimeBudget:
-        return self.gain.timer.budget
+        return self.profiler.timer.budget
 
     # positions
 
@@ -228,7 +229,7 @@ class Exchanges:
             self.position = (self.position[0], self.position[1] + 1)
         return self.position
 
-    def next_sum(self) -> Position:
+    def next_all_reduce_position(self) -> Position:
         """Return the position of the next all-reduce.
 
         All-reduces are numbered separately from events, because a peer that replicated the forward pass has no all-reduce for it.
@@ -259,7 +260,7 @@ class Exchanges:
     def is_nested(self) -> bool:
         return bool(self._scopes)
 
-    def is_outside(self) -> bool:
+    def is_in_script_code(self) -> bool:
         """Return whether the script's own code is running: in the training thread, outside Grapevine and outside a backward pass."""
         return not self.depth and threading.get_ident() == self.thread and backward_pass_id() < 0
 
@@ -268,7 +269,7 @@ class Exchanges:
         """Mark a `with` block as Grapevine's own code, in which the torch hooks are inactive. Its time is charged to `account`."""
         self.depth += 1
         try:
-            with self.gain.sheet.on(account):
+            with self.profiler.breakdown.on(account):
                 yield
         finally:
             self.depth -= 1
@@ -295,7 +296,7 @@ class Exchanges:
 
         Raises:
             ClusterError: If this peer can't continue with correct weights.
-            Needless: If this peer is no longer needed.
+            PeerNotNeeded: If this peer is no longer needed.
         """
         self.link.send(self._request(position)._replace(until=until, saved=saved, kind=kind), *messages)
         return self._answers()
@@ -310,33 +311,35 @@ class Exchanges:
         """Return the first value that any peer proposed for this key. Pass `has_position=False` before the script is being logged."""
         # The reported position must not move back behind that of an all-reduce.
         position = max(self.position, self.link.position) if has_position else ()
-        answers = self.ask("", position, Fact(key, False, value))
-        return next((each.data for each in answers if isinstance(each, Fact)), value)
+        answers = self.ask("", position, SharedValue(key, False, value))
+        return next((each.data for each in answers if isinstance(each, SharedValue)), value)
 
-    def _request(self, position: Position) -> Ask:
+    def _request(self, position: Position) -> ScriptRequest:
         """Return a request for this position, with new measurements if they are due."""
-        costs, totals = self.gain.report()
+        costs, totals = self.profiler.report()
         request = self.status._replace(position=position, is_exact=self.is_exact)
-        return request if costs is None else request._replace(costs=costs, step=self.gain.step_cost(), totals=totals)
+        return (
+            request if costs is None else request._replace(costs=costs, step=self.profiler.step_cost(), totals=totals)
+        )
 
     def _answers(self) -> list[Message]:
         """Wait for the daemon's reply, act on its instructions, and return its answers."""
         answers = self.link.answers()
         view = self.link.view
-        if view.has_rested:
-            self.gain.sheet.divert("waiting", math.inf)
+        if view.was_idle:
+            self.profiler.breakdown.divert("waiting", math.inf)
         if view.stop == "needless":
-            raise Needless(0)
+            raise PeerNotNeeded(0)
         if view.stop == "forgotten":
             self.leave("joined too late: the log of the other peers no longer contains the steps that it must replay")
-        if self.drift.source is None and any(isinstance(each, Heal) for each in answers):
+        if self.drift.source is None and any(isinstance(each, BroadcastWeights) for each in answers):
             self.drift.source = self.slot
-        self.gain.see(view)
+        self.profiler.see(view)
         self.on_reply()
         return answers
 
-    def _send(self, shards: Shards) -> None:
-        busy = max(time.monotonic() - self.met_at, 0.0)
+    def _send(self, shards: ShardReport) -> None:
+        busy = max(time.monotonic() - self.last_exchange_at, 0.0)
         self.link.send(self._request(shards.position), shards._replace(busy=busy))
 
     def _await_exchange(self, what: Literal["results", "gradients"]) -> list[Message]:
@@ -345,17 +348,17 @@ class Exchanges:
         All peers left the previous exchange together. The straggler time is therefore the longest compute time since then, minus this
         peer's. That needs no synchronized clocks.
         """
-        sheet = self.gain.sheet
-        busy = max(time.monotonic() - self.met_at, 0.0)
-        with sheet.on(f"link {what}"):
+        breakdown = self.profiler.breakdown
+        busy = max(time.monotonic() - self.last_exchange_at, 0.0)
+        with breakdown.on(f"link {what}"):
             answers = self._answers()
             longest = self.link.view.busy
-            is_late = longest is None or any(isinstance(each, Compute | Whole) for each in answers)
-            sheet.divert("waiting", math.inf if is_late else (longest or 0.0) - busy)
-        self.met_at = time.monotonic()
+            is_late = longest is None or any(isinstance(each, ComputeShards | Replicate) for each in answers)
+            breakdown.divert("waiting", math.inf if is_late else (longest or 0.0) - busy)
+        self.last_exchange_at = time.monotonic()
         return answers
 
-    def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> Entry | None:
+    def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> LogEntry | None:
         """Return the log entry at this position or the first one nested in it, or None if there is none so far.
 
         Args:
@@ -378,7 +381,7 @@ class Exchanges:
                 raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         return link.entry(position)
 
-    def lookup_reads(self) -> Entry | None:
+    def lookup_reads(self) -> LogEntry | None:
         """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
         position = self.reads_position
         number = LAST + self._num_all_reduces
@@ -390,13 +393,13 @@ class Exchanges:
             self.lookup((*position[:2], number))
         return self.link.entry(position)
 
-    def wait_for(self, position: Position) -> Entry | None:
+    def wait_for(self, position: Position) -> LogEntry | None:
         """Wait for another peer to compute a forward pass for which this peer lacks memory. Return its entry, or None if none does."""
-        deadline = time.monotonic() + OTHERS_SECONDS
+        deadline = time.monotonic() + OUT_OF_MEMORY_WAIT_SECONDS
         self.status = self.status._replace(lacks_memory=True)
         try:
             while not self._has_received(position) and self.link.view.can_compute and time.monotonic() < deadline:
-                with self.gain.sheet.on("waiting"):
+                with self.profiler.breakdown.on("waiting"):
                     time.sleep(REPORT_SECONDS)
                 self.ask("entry", position)
         finally:
@@ -412,21 +415,21 @@ class Exchanges:
         """Return whether the entry at this position is still undecided, and this peer can contribute to it."""
         return self.link.is_open and self.is_exact and not self._has_received(position)
 
-    def record(self, entry: Entry) -> None:
+    def record(self, entry: LogEntry) -> None:
         """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
         if self.is_exact and self.link.is_open:
-            self.link.outbox.append(encode(entry._replace(gap=self.gain.gap())))
+            self.link.outbox.append(encode(entry._replace(gap=self.profiler.gap())))
             is_comparison_due = time.monotonic() > self._fingerprint_sent_at + MARK_SECONDS
-            if entry.fingerprint and not self.drift.has_whole_call and is_comparison_due:
+            if entry.fingerprint and not self.drift.has_replicated_call and is_comparison_due:
                 self._fingerprint_sent_at = time.monotonic()
-                self.link.outbox.append(encode(Mark(entry.position, entry.fingerprint)))
+                self.link.outbox.append(encode(FingerprintReport(entry.position, entry.fingerprint)))
 
     def begin(self, fingerprint: Fingerprint, name: str) -> None:
         """Wait for the other peers before the first training forward pass, and compare fingerprints with them."""
         entry = self.lookup(START)
         if self.is_open(START):
-            self.ask("", START, Shards(START, name, fingerprint))
-            self.met_at = time.monotonic()
+            self.ask("", START, ShardReport(START, name, fingerprint))
+            self.last_exchange_at = time.monotonic()
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
             if self.link.view.can_resume:
@@ -434,16 +437,18 @@ class Exchanges:
             else:
                 self.accepts(entry, name, lambda: fingerprint, is_training=True)
 
-    def _resume(self, entry: Entry, fingerprint: Fingerprint, name: str) -> None:
+    def _resume(self, entry: LogEntry, fingerprint: Fingerprint, name: str) -> None:
         """Start the fast-forward to a checkpoint. Raises ClusterError if the checkpoint's run started differently."""
         cause = "inputs" if entry.name != name else fingerprint.difference(entry.fingerprint or fingerprint)
         if cause:
             advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
-            raise ClusterError(f"{OTHER_TRAINING.format(OTHER_BEGINNING[cause])}. {advice}", ExitCode.REFUSED)
-        self.fall_behind()
+            raise ClusterError(f"{OTHER_TRAINING.format(CHECKPOINT_MISMATCHES[cause])}. {advice}", ExitCode.REFUSED)
+        self.start_fast_forward()
         self.ask("", START)
 
-    def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | Whole | None:
+    def gather(
+        self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]]
+    ) -> LogEntry | Replicate | None:
         """Compute this peer's shard of a forward pass, and all-gather the outputs.
 
         Args:
@@ -451,10 +456,10 @@ class Exchanges:
             compute: Returns the serialized outputs of the given peer's shard, and whether they are free of NaN.
 
         Returns:
-            The log entry with all outputs, `Whole` if the peers must replicate the pass, or None if the cluster delivered nothing.
+            The log entry with all outputs, `Replicate` if the peers must replicate the pass, or None if the cluster delivered nothing.
         """
 
-        def contribute(own: Shards) -> Shards:
+        def contribute(own: ShardReport) -> ShardReport:
             results = [compute(shard, own.division) for shard in own.shards]
             return own._replace(
                 data=join(data for data, _ in results), is_finite=all(is_finite for _, is_finite in results)
@@ -462,33 +467,35 @@ class Exchanges:
 
         return self._exchange(shards, contribute, "results")
 
-    def veto(self, position: Position, kind: int, obstacle: str) -> Entry | Whole | None:
+    def veto(self, position: Position, kind: int, obstacle: str) -> LogEntry | Replicate | None:
         """Ask all peers to replicate a forward pass that the plan would shard. Return its entry if they already sharded it.
 
         A non-empty `obstacle` is the reason to stop sharding the call signature `kind` altogether.
         """
-        return self._exchange(Shards(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results")
+        return self._exchange(
+            ShardReport(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results"
+        )
 
-    def add_up(self, reduction: Sum) -> Tensor | None:
+    def all_reduce(self, reduction: AllReduceRequest) -> Tensor | None:
         """All-reduce a vector. If the cluster does not deliver the result, compute the contributions of all peers locally.
 
         Returns:
             The sum, which is valid until the next all-reduce. None if it is unavailable during a fast-forward.
         """
-        return self.add_up_at(self.next_sum(), reduction)
+        return self.all_reduce_at(self.next_all_reduce_position(), reduction)
 
-    def try_to_add_up(self, reduction: Sum) -> tuple[Tensor | None, bool]:
+    def try_all_reduce(self, reduction: AllReduceRequest) -> tuple[Tensor | None, bool]:
         """All-reduce a vector without the local fallback.
 
         Returns:
             The sum, or None if the cluster did not deliver it, and whether the sum includes this peer's latest contribution.
         """
-        position = self.next_sum()
-        vector = self.add_up_at(position, reduction, computes=False)
+        position = self.next_all_reduce_position()
+        vector = self.all_reduce_at(position, reduction, computes=False)
         entry = self.link.entry(position)
         return vector, entry is not None and self.slot in entry.sources.values()
 
-    def add_up_at(self, position: Position, reduction: Sum, *, computes: bool = True) -> Tensor | None:
+    def all_reduce_at(self, position: Position, reduction: AllReduceRequest, *, computes: bool = True) -> Tensor | None:
         """All-reduce a vector at an explicit position, and return the sum or None. `computes` enables the local fallback.
 
         A small vector is sent inside the messages. A large one is passed to the daemon in shared memory.
@@ -501,7 +508,7 @@ class Exchanges:
             if not is_small:
                 entry = None
 
-        def contribute(own: Shards) -> Shards:
+        def contribute(own: ShardReport) -> ShardReport:
             if not own.shards:
                 return own
             reduction.fill(own.shards, vector)
@@ -515,7 +522,7 @@ class Exchanges:
         if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
             shards = reduction.shards(position) if entry is None else reduction.shards(position)._replace(division={})
             answer = self._exchange(shards, contribute, "gradients" if reduction.are_gradients else "results")
-            entry = answer if isinstance(answer, Entry) else None
+            entry = answer if isinstance(answer, LogEntry) else None
             has_vector = self.link.view.has_vector
         if entry is not None and self._accepts_all_reduce(entry, reduction, has_sum=has_vector or bool(entry.data)):
             if has_vector:
@@ -524,20 +531,20 @@ class Exchanges:
                 return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
         if not (self.is_exact and computes):
             return None
-        self.gain.add_recomputed({owner: rows for owner, rows in reduction.rows.items() if owner not in filled})
+        self.profiler.add_recomputed({owner: rows for owner, rows in reduction.rows.items() if owner not in filled})
         reduction.fill(tuple(reduction.rows), vector)
         return vector
 
     def open_stream(
         self,
-        reduction: Sum,
+        reduction: AllReduceRequest,
         group_size: int,
         *,
         takes_part: bool = True,
         offer: GroupOffer | None = None,
         on_group: Callable[[GroupPlan], object] = lambda _: None,
-    ) -> Stream | None:
-        """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `add_up`.
+    ) -> StreamedAllReduce | None:
+        """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `all_reduce`.
 
         Args:
             reduction: Describes the vector.
@@ -546,7 +553,7 @@ class Exchanges:
             offer: This peer's offer to join a process group across hosts.
             on_group: Called with the leader's answer to the offer, if there is one.
         """
-        position = self.next_sum()
+        position = self.next_all_reduce_position()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == reduction.name and self.is_exact
         if not (is_decided or self.is_open(position)):
@@ -562,7 +569,7 @@ class Exchanges:
         @cache
         def role() -> Role | None:
             self._await_exchange("gradients")
-            self.gain.gap()
+            self.profiler.gap()
             view = self.link.view
             entry = self.link.entry(position)
             if view.group is not None:
@@ -572,9 +579,9 @@ class Exchanges:
             )
             return view.role if has_sum else None
 
-        return Stream(vector, role)
+        return StreamedAllReduce(vector, role)
 
-    def _shared_vector(self, reduction: Sum) -> Tensor | None:
+    def _shared_vector(self, reduction: AllReduceRequest) -> Tensor | None:
         """Return a buffer that is shared with the daemon, or None. This peer leaves the cluster if the allocation fails."""
         try:
             return self.link.vector(reduction.size, reduction.dtype) if self.link.is_open else None
@@ -582,7 +589,7 @@ class Exchanges:
             self.leave(f"can't share memory with its daemon: {error.strerror}")
             return None
 
-    def _accepts_all_reduce(self, entry: Entry, reduction: Sum, *, has_sum: bool) -> bool:
+    def _accepts_all_reduce(self, entry: LogEntry, reduction: AllReduceRequest, *, has_sum: bool) -> bool:
         """Return whether this peer can use a logged all-reduce. If the gradients are gone and the others are far ahead, fast-forward."""
         if entry.name != reduction.name:
             own, other = (name.partition(RATIO)[2] for name in (reduction.name, entry.name))
@@ -596,36 +603,39 @@ class Exchanges:
             return False
         view = self.link.view
         if not has_sum and reduction.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):
-            self.fall_behind()
+            self.start_fast_forward()
         return has_sum
 
     def _exchange(
-        self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]
-    ) -> Entry | Whole | None:
+        self,
+        shards: ShardReport,
+        contribute: Callable[[ShardReport], ShardReport],
+        waits_for: Literal["results", "gradients"],
+    ) -> LogEntry | Replicate | None:
         """Contribute this peer's shard, and any shards that the leader reassigns to it, until the leader decides the outcome."""
         own_shards = (self.slot,) if self.slot in shards.division else ()
-        request: Compute | None = Compute(shards.position, shards.division, own_shards)
+        request: ComputeShards | None = ComputeShards(shards.position, shards.division, own_shards)
         seconds = shards.seconds
         computed = set[int]()
         while request is not None:
-            self.gain.add_recomputed({owner: request.division[owner] for owner in set(request.shards) - computed})
+            self.profiler.add_recomputed({owner: request.division[owner] for owner in set(request.shards) - computed})
             computed.update(request.shards)
             began = time.monotonic()
             own = contribute(shards._replace(division=request.division, shards=request.shards))
             self._send(own._replace(seconds=seconds + time.monotonic() - began))
             answers = self._await_exchange(waits_for)
-            replicate = next((each for each in answers if isinstance(each, Whole)), None)
+            replicate = next((each for each in answers if isinstance(each, Replicate)), None)
             if replicate is not None:
                 return replicate
-            request = next((each for each in answers if isinstance(each, Compute)), None)
+            request = next((each for each in answers if isinstance(each, ComputeShards)), None)
             seconds = 0.0
-        self.gain.gap()
+        self.profiler.gap()
         entry = self.link.entry(shards.position)
         return entry if entry is not None and entry.position == shards.position else None
 
     # mismatches between peers
 
-    def accepts(self, entry: Entry, name: str, fingerprint: Callable[[], Fingerprint], *, is_training: bool) -> bool:
+    def accepts(self, entry: LogEntry, name: str, fingerprint: Callable[[], Fingerprint], *, is_training: bool) -> bool:
         """Return whether this peer can use a log entry for its current operation, and handle a mismatch.
 
         During training, numerical drift is repaired silently. After any other mismatch, this peer either copies the state of another
@@ -642,7 +652,7 @@ class Exchanges:
         own = fingerprint()
         cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
         if is_training and entry.is_sum and not (cause or self.status.stepped):
-            self.drift.see_agreement()
+            self.drift.record_match()
         source = min(entry.sources.values(), default=self.slot)
         if cause == "weights" and not is_training and source != self.slot and is_slight(own, entry.fingerprint):
             self.drift.source = source  # for example a moving average, which no training forward pass compares
@@ -650,7 +660,7 @@ class Exchanges:
             return not cause
 
         is_first = entry.position == START
-        has_copied = bool(self.status.loaded) or self.drift.was_healed
+        has_copied = bool(self.status.loaded) or self.drift.was_repaired
         if self.drift.source == self.slot:  # this peer is no longer in the majority
             self.drift.source = None
         if not is_first and entry.name == name and self.drift.explains(own, entry.fingerprint):
@@ -658,7 +668,7 @@ class Exchanges:
                 self.drift.source = source
             elif self.link.view.can_copy:
                 self.drift.is_copying = bool(entry.sources)
-                self.fall_behind()
+                self.start_fast_forward()
             return True
         may_replace_weights = self._adopts or not is_first
         copy_may_help = (cause == "weights" and may_replace_weights and entry.name == name) or has_copied
@@ -668,19 +678,19 @@ class Exchanges:
             cause = "labels"
         if is_first:
             cause = "start" if cause == "weights" else cause
-        elif cause == "inputs" and entry.name == name and self.drift.has_whole_call:
+        elif cause == "inputs" and entry.name == name and self.drift.has_replicated_call:
             cause = "results"
         difference = self._describe_mismatch(cause, is_first=is_first)
-        self._recent_mismatches = [at for at in self._recent_mismatches if at + HEALED_CALLS > self.position[0]] + [
-            self.position[0]
-        ]
-        if copy_may_help and self.link.view.can_copy and len(self._recent_mismatches) <= MAX_STRIKES:
+        self._recent_mismatches = [
+            at for at in self._recent_mismatches if at + MISMATCH_WINDOW_CALLS > self.position[0]
+        ] + [self.position[0]]
+        if copy_may_help and self.link.view.can_copy and len(self._recent_mismatches) <= MAX_STATE_COPIES:
             if not is_first:
-                self.gain.set_problem(f"has {difference}", differs=True)
+                self.profiler.set_problem(f"has {difference}", differs=True)
                 self._announce_problem(
                     f"has {difference}. It is excluded until it has copied the state of another peer"
                 )
-            self.fall_behind()
+            self.start_fast_forward()
             return entry.name == name
         advice = f". {OWN_CHECKPOINT}" if is_first else ""
         self.leave(f"has {difference}{advice}", is_right=not has_copied, differs=True)
@@ -693,15 +703,15 @@ class Exchanges:
         if not is_first and (is_data or cause == "settings"):
             sentences.append(OWN_CLOCK)
         if is_data and (is_first or self.drift.has_accelerator):
-            sentences.append(UNLIKE_GPUS)
+            sentences.append(DIFFERENT_GPUS)
         return ". ".join(sentences)
 
-    def fall_behind(self) -> None:
+    def start_fast_forward(self) -> None:
         """Start a fast-forward, which lasts until a training state is loaded."""
         if self.is_exact:
             self.is_exact = False
-            self.gain.interrupt()
-            self.on_behind()
+            self.profiler.interrupt()
+            self.on_fast_forward()
 
     def leave(self, why: str, *, is_right: bool = True, differs: bool = False) -> None:
         """Leave the cluster, and print the reason on all peers. The script continues alone if its state is correct.
@@ -716,11 +726,11 @@ class Exchanges:
         """
         continues_alone = is_right and self.is_exact
         message = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if continues_alone else ''}"
-        self.gain.set_problem(f"{why}. It has left the cluster", differs=differs)
-        last = self.status._replace(position=self.position, is_exact=False, totals=self.gain.report()[1])
+        self.profiler.set_problem(f"{why}. It has left the cluster", differs=differs)
+        last = self.status._replace(position=self.position, is_exact=False, totals=self.profiler.report()[1])
         self.link.ask(last, Notice(message))
         self.link.close()
-        self.gain.see(self.link.view)
+        self.profiler.see(self.link.view)
         self.on_reply()
         if not continues_alone:
             raise ClusterError(message, ExitCode.REFUSED)

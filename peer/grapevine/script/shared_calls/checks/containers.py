@@ -18,7 +18,7 @@ from grapevine.script.shared_calls.tensors.call_context import KNOWN_PACKAGES
 from grapevine.script.shared_calls.tensors.trees import PLAIN
 
 
-class Containers:
+class ContainerSnapshot:
     """A shallow snapshot of many containers.
 
     Args:

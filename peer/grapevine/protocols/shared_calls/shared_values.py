@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from grapevine.protocols.shared_calls.messages import Fact
+from grapevine.protocols.shared_calls.messages import SharedValue
 
 #: The memory limit for all values, and the overhead of each value.
 MAX_BYTES: Final = 1 << 24
@@ -32,14 +32,14 @@ def unpack_seconds(data: bytes, default: float) -> float:
     return seconds if abs(seconds) < MAX_SECONDS else default
 
 
-def add_downtime(facts: Sequence[Fact], seconds: float) -> list[Fact]:
+def add_downtime(facts: Sequence[SharedValue], seconds: float) -> list[SharedValue]:
     """Return a checkpoint's shared values, with `seconds` added to the run's total downtime."""
     earlier = next((unpack_seconds(fact.data, 0.0) for fact in facts if fact.key == DOWNTIME), 0.0)
-    total = Fact(DOWNTIME, True, pack_seconds(earlier + max(seconds, 0.0)))
+    total = SharedValue(DOWNTIME, True, pack_seconds(earlier + max(seconds, 0.0)))
     return [total, *(fact for fact in facts if fact.key != DOWNTIME)]
 
 
-class Facts:
+class SharedValues:
     """Stores the agreed values by key. Values beyond the memory limit are not stored."""
 
     def __init__(self) -> None:
@@ -47,20 +47,20 @@ class Facts:
         self._transient = OrderedDict[int, bytes]()
         self._num_bytes = 0
 
-    def __iter__(self) -> Iterator[Fact]:
-        return (Fact(key, True, data) for key, data in (self._values | self._transient).items())
+    def __iter__(self) -> Iterator[SharedValue]:
+        return (SharedValue(key, True, data) for key, data in (self._values | self._transient).items())
 
     def __contains__(self, key: int) -> bool:
         return key in self._values or key in self._transient
 
-    def decide(self, fact: Fact) -> Fact:
+    def decide(self, fact: SharedValue) -> SharedValue:
         """Return the agreed value for a proposal's key. If there is none yet, the proposal becomes that value."""
         if fact.key >= TRANSIENT:
             data = self._transient.setdefault(fact.key, fact.data[:FACT_BYTES])
             if len(self._transient) > NUM_TRANSIENT:
                 self._transient.popitem(last=False)
-            return Fact(fact.key, True, data)
+            return SharedValue(fact.key, True, data)
         if fact.key not in self._values and self._num_bytes + FACT_BYTES + len(fact.data) <= MAX_BYTES:
             self._values[fact.key] = fact.data
             self._num_bytes += FACT_BYTES + len(fact.data)
-        return Fact(fact.key, True, self._values.get(fact.key, fact.data))
+        return SharedValue(fact.key, True, self._values.get(fact.key, fact.data))

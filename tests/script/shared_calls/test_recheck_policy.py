@@ -10,18 +10,18 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.profile import doubts
-from grapevine.script.shared_calls.profile.recipe import MIXES
+from grapevine.script.shared_calls.profile import recheck_policy
+from grapevine.script.shared_calls.profile.sharding_spec import MIXES_SAMPLES
 from tests.script.shared_calls.imagined import habits, imagined
 
 
 def trials_of(number_at: Callable[[int], int], seconds: float = 1.0) -> list[int]:
     """Return the calls with a later trial. A trial takes three seconds."""
-    schedule, found = doubts.Doubts(), []
+    schedule, found = recheck_policy.RecheckPolicy(), []
     for call in range(1, 10_001):
         schedule.see(call, {"number": number_at(call)})
         if call == 1 or schedule.is_due(call, call * seconds):
-            schedule.add_trial(call, call * seconds, 3.0, 0, is_same=True)
+            schedule.record_check(call, call * seconds, 3.0, 0, is_same=True)
             found.append(call)
     return found[1:]
 
@@ -29,7 +29,7 @@ def trials_of(number_at: Callable[[int], int], seconds: float = 1.0) -> list[int
 @pytest.mark.parametrize("period", [1, 12, 1000, 10**9])
 def test_trials_go_on_within_their_budget(period: int) -> None:
     found = trials_of(lambda call: call // period)
-    assert 3.0 * len(found) <= doubts.BUDGET * 10_000
+    assert 3.0 * len(found) <= recheck_policy.BUDGET * 10_000
     assert found[-1] > 8000
     assert period in (1, 10**9) or {period, 2 * period} <= set(found)
 
@@ -57,7 +57,7 @@ def test_mixing_after_a_warm_up_is_never_divided(forward: Any, period: int) -> N
     expected = train()
     with imagined() as cluster:
         assert train() == pytest.approx(expected, rel=1e-4)
-    assert cluster.obstacles[0] == MIXES
+    assert cluster.obstacles[0] == MIXES_SAMPLES
 
 
 def test_a_larger_batch_gets_a_trial() -> None:
@@ -74,12 +74,12 @@ def test_a_routine_trial_that_fails_names_the_step(
 ) -> None:
     def data() -> Any:
         for step, (x, y) in enumerate(habits.batches(), 1):
-            monkeypatch.setattr(doubts, "BUDGET", 1e9 if step in (4, 8) else 0.0)
+            monkeypatch.setattr(recheck_policy, "BUDGET", 1e9 if step in (4, 8) else 0.0)
             yield x + 100 * (step > 5), y
 
     with imagined():
         habits.train(habits.Around(lambda self, x: self.net(x - x.mean(0) * (x > 50))), data=data())
-    assert f"because {MIXES}. Since step 5, the result may differ" in capfd.readouterr().err
+    assert f"because {MIXES_SAMPLES}. Since step 5, the result may differ" in capfd.readouterr().err
 
 
 def test_a_shard_that_changes_a_weight_ends_the_script() -> None:

@@ -12,26 +12,26 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.shared_calls.checks.comparison import ShardComparison
+from grapevine.script.shared_calls.checks.sandbox import RunResult, Sandbox, SandboxOptions
 from grapevine.script.shared_calls.profile import counts
-from grapevine.script.shared_calls.profile.recipe import (
+from grapevine.script.shared_calls.profile.sharding_spec import (
     ARGUMENTS,
+    HAS_SIDE_EFFECTS,
     HOOKS,
     IMPURE,
-    KEEPS,
-    ONE_ROW,
+    ONE_SAMPLE,
     SCRIPTED,
-    Contradicted,
-    Recipe,
+    NotShardable,
+    ShardingSpec,
     raising,
 )
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
-from grapevine.script.shared_calls.tensors.trees import Tree
-from grapevine.script.shared_calls.trials.comparison import Comparison
-from grapevine.script.shared_calls.trials.sandbox import How, Run, Sandbox
+from grapevine.script.shared_calls.tensors.trees import FlatTree
 from grapevine.system.torch_internals import SCRIPT_MODULE
 
 
-class Trial:
+class ShardabilityCheck:
     """The shardability check of one forward pass.
 
     Args:
@@ -42,43 +42,43 @@ class Trial:
     """
 
     def __init__(
-        self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any], min_batch_norm: int = 1
+        self, module: nn.Module, arguments: FlatTree, compute: Callable[[Any], Any], min_batch_norm: int = 1
     ) -> None:
         self._arguments = arguments
         self._min_batch_norm = min_batch_norm
         self._sandbox = Sandbox(module, arguments, compute)
 
-    def run(self, before: Recipe | None = None, first_rows: Sequence[int] = ()) -> Recipe:
+    def run(self, before: ShardingSpec | None = None, required_samples: Sequence[int] = ()) -> ShardingSpec:
         """Run the check.
 
         Args:
             before: The outcome of the previous check, which this one refines.
-            first_rows: Samples that the gradient comparison must include.
+            required_samples: Samples that the gradient comparison must include.
 
         Returns:
             How to shard the forward pass. If it is not shardable, `obstacle` gives the reason.
         """
         sandbox = self._sandbox
-        found: list[Recipe] = []
+        found: list[ShardingSpec] = []
         if has_hooks(sandbox.layers, sandbox.parameters):
-            return Recipe(HOOKS)
+            return ShardingSpec(HOOKS)
         if any(isinstance(layer, SCRIPT_MODULE) for layer in sandbox.layers):
-            return Recipe(SCRIPTED)
+            return ShardingSpec(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
             for cuts, size in self._candidates(before):
                 rules = before.counts if before is not None and before.cuts == cuts else {}
-                recipe = self._check_candidate(
-                    Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), rules
+                sharding_spec = self._check_candidate(
+                    ShardComparison(self._run, self._arguments.leaves, cuts, size, required_samples), rules
                 )
-                if recipe.obstacle in ("", ONE_ROW, *IMPURE):
-                    return recipe._replace(counters=frozenset(sandbox.counters))
-                found.append(recipe)
-        return found[0] if found else Recipe(ARGUMENTS)
+                if sharding_spec.obstacle in ("", ONE_SAMPLE, *IMPURE):
+                    return sharding_spec._replace(counters=frozenset(sandbox.counters))
+                found.append(sharding_spec)
+        return found[0] if found else ShardingSpec(ARGUMENTS)
 
-    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+    def _run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
         return self._sandbox.run(leaves, options)
 
-    def _candidates(self, before: Recipe | None) -> Iterator[tuple[dict[int, int], int]]:
+    def _candidates(self, before: ShardingSpec | None) -> Iterator[tuple[dict[int, int], int]]:
         """Yield each candidate as (batch dimension by leaf index, batch size). The choice of the previous check comes first."""
         tensors = {
             place: leaf for place, leaf in enumerate(self._arguments.leaves) if isinstance(leaf, Tensor) and leaf.dim()
@@ -95,23 +95,27 @@ class Trial:
         # A batch of one can be the second dimension of a sequence.
         yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
 
-    def _check_candidate(self, comparison: Comparison, rules: counts.Counts) -> Recipe:
+    def _check_candidate(self, comparison: ShardComparison, rules: counts.CountingRules) -> ShardingSpec:
         """Check one candidate. `rules` holds the rules for weighting samples in a mean that earlier checks did not rule out."""
-        recipe = Recipe(ARGUMENTS)
+        sharding_spec = ShardingSpec(ARGUMENTS)
         is_cpu = self._sandbox.parameters[0].is_cpu
         try:
             run = comparison.begin()
             on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu and not is_cpu)
-            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=rules)
-            recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
+            sharding_spec = ShardingSpec(
+                "", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=rules
+            )
+            sharding_spec = sharding_spec._replace(
+                fills=run.fills, on_host=on_host, depends=run.depends, output_aliases=run.output_aliases
+            )
             if self._sandbox.counters and not comparison.repeats_results():
-                return recipe.refused(KEEPS)
+                return sharding_spec.refused(HAS_SIDE_EFFECTS)
             if comparison.size < 2:
-                return recipe.refused(ONE_ROW)
-            if recipe.normalizes and comparison.size < 2 * self._min_batch_norm:
-                return recipe  # too small to shard; a larger batch triggers another check
-            return comparison.complete(recipe)
-        except Contradicted as error:
-            return recipe.refused(error.args[0])
+                return sharding_spec.refused(ONE_SAMPLE)
+            if sharding_spec.normalizes and comparison.size < 2 * self._min_batch_norm:
+                return sharding_spec  # too small to shard; a larger batch triggers another check
+            return comparison.complete(sharding_spec)
+        except NotShardable as error:
+            return sharding_spec.refused(error.args[0])
         except Exception as error:
-            return recipe.refused(raising(error))
+            return sharding_spec.refused(raising(error))

@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS
 from grapevine.script.devices.transfers import overwrite
-from grapevine.script.shared_calls.exchanges import LAST, Exchanges, Sum
-from grapevine.script.shared_calls.recovery.state import Training
+from grapevine.script.shared_calls.communicator import LAST, AllReduceRequest, Communicator
+from grapevine.script.shared_calls.recovery.state import TrainingObjects
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import can_travel
@@ -27,24 +27,24 @@ from grapevine.system.torch_internals import tree_leaves
 MAX_COPIES: Final = 4
 
 
-def repair_drift(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
+def repair_drift(communicator: Communicator, training: TrainingObjects, stepped: Optimizer) -> None:
     """Send or receive the weights after an optimizer step, if a peer has drifted. If they do not arrive, fast-forward instead."""
-    drift = exchanges.drift
+    drift = communicator.drift
     source = drift.source
     drift.source = None
-    if not (exchanges.is_exact and exchanges.link.is_open):
+    if not (communicator.is_exact and communicator.link.is_open):
         return
     optimizers = [each for each in training.optimizers if each is not None]
-    drift.see_step(parameters_of(stepped), len(optimizers))
+    drift.record_step(parameters_of(stepped), len(optimizers))
     if source is None:
         return
-    with exchanges.inside(), torch.no_grad():
-        has_arrived = _broadcast(exchanges, source, _tensors_that_can_drift(optimizers, training.modules))
-    if source != exchanges.slot:
-        drift.was_healed = True
-        if not has_arrived and exchanges.link.view.can_copy:
+    with communicator.inside(), torch.no_grad():
+        has_arrived = _broadcast(communicator, source, _tensors_that_can_drift(optimizers, training.modules))
+    if source != communicator.slot:
+        drift.was_repaired = True
+        if not has_arrived and communicator.link.view.can_copy:
             drift.is_copying = True
-            exchanges.fall_behind()
+            communicator.start_fast_forward()
 
 
 def _tensors_that_can_drift(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> list[Tensor]:
@@ -69,9 +69,9 @@ def _tensors_that_can_drift(optimizers: Sequence[Optimizer], modules: Sequence[n
     return [each for each in tensors.values() if each.dtype not in (torch.bool, torch.int32, torch.int64)]
 
 
-def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> bool:
+def _broadcast(communicator: Communicator, source: int, tensors: Sequence[Tensor]) -> bool:
     """Overwrite the tensors with their values on the peer `source`. Return whether this peer received them."""
-    if exchanges.is_nested or not tensors or not all(can_travel(each) and each.itemsize <= 4 for each in tensors):
+    if communicator.is_nested or not tensors or not all(can_travel(each) and each.itemsize <= 4 for each in tensors):
         return False
     sizes = [each.numel() for each in tensors]
     is_filled_locally = False
@@ -83,10 +83,12 @@ def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> 
             chunk.view(each.shape).copy_(each)
 
     # This position renumbers no other all-reduce, so uninvolved peers can skip it. The name keeps the vector out of checkpoints.
-    position = (*exchanges.position[:2], 2 * LAST)
+    position = (*communicator.position[:2], 2 * LAST)
     name = f"{GRADIENTS} healed {number_of(sizes)}"
-    vector = exchanges.add_up_at(position, Sum(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill))
-    entry = exchanges.link.entry(position)
+    vector = communicator.all_reduce_at(
+        position, AllReduceRequest(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill)
+    )
+    entry = communicator.link.entry(position)
     if is_filled_locally or vector is None or entry is None or entry.sources != {source: source}:
         return False
     for chunk, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):

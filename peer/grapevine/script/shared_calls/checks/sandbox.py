@@ -11,30 +11,35 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from grapevine.script.devices.transfers import fetch
-from grapevine.script.shared_calls.profile.recipe import KEEPS, RESULTS, Contradicted
+from grapevine.script.shared_calls.checks.operator_trace import SEED, OperatorTrace, OperatorTracer
+from grapevine.script.shared_calls.checks.rounding import NUM_SUMS, folded
+from grapevine.script.shared_calls.checks.watch import StateWatcher
+from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, RESULTS, NotShardable
 from grapevine.script.shared_calls.reduction.gradients import captured
-from grapevine.script.shared_calls.tensors.call_context import Precision, own_random, statistics_of
-from grapevine.script.shared_calls.tensors.graphs import backward, dependencies, twins_of, uses_foreign
-from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows
+from grapevine.script.shared_calls.tensors.call_context import Precision, running_statistics, seeded_rng
+from grapevine.script.shared_calls.tensors.graphs import (
+    backward,
+    dependencies,
+    duplicate_outputs,
+    reaches_outside_graph,
+)
+from grapevine.script.shared_calls.tensors.rows import Rows, slice_arguments
 from grapevine.script.shared_calls.tensors.trees import (
-    Form,
-    Opaque,
-    Tree,
+    FlatTree,
+    OpaqueValue,
+    OutputStructure,
+    flatten_tree,
     has_changed,
-    is_filled,
-    take_apart,
+    returns_input_dict,
     tensors_of,
 )
-from grapevine.script.shared_calls.trials.observing import SEED, Observer, Seen
-from grapevine.script.shared_calls.trials.rounding import NUM_SUMS, folded
-from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system import torch_internals as internals
 
 #: Returns the `grad_outputs` for the backward pass of a run, given its outputs and its operator trace.
-Seeds: TypeAlias = Callable[[list[Tensor], Seen], Sequence[Tensor | None]]
+Seeds: TypeAlias = Callable[[list[Tensor], OperatorTrace], Sequence[Tensor | None]]
 
 
-class How(NamedTuple):
+class SandboxOptions(NamedTuple):
     """The options of one run in the sandbox.
 
     Attributes:
@@ -54,7 +59,7 @@ class How(NamedTuple):
     repeats: bool = False
 
 
-class Run(NamedTuple):
+class RunResult(NamedTuple):
     """The outcome of one run in the sandbox.
 
     Attributes:
@@ -64,16 +69,16 @@ class Run(NamedTuple):
         gradients: A short summary of the gradient of each trainable parameter and differentiable argument.
         fills: Whether the module writes its outputs into the dict that is its first argument, and returns that dict.
         depends: The outputs from which each output was computed, by index.
-        twins: Maps each output that repeats an earlier one to the index of that one.
+        output_aliases: Maps each output that repeats an earlier one to the index of that one.
     """
 
     results: list[Tensor]
-    form: Form
-    seen: Seen
+    form: OutputStructure
+    seen: OperatorTrace
     gradients: list[Tensor]
     fills: bool
     depends: Mapping[int, frozenset[int]]
-    twins: Mapping[int, int]
+    output_aliases: Mapping[int, int]
 
 
 def _needs_graph(_: object) -> NoReturn:
@@ -92,7 +97,7 @@ class Sandbox:
         counters: The names of the global and closure variables that the runs changed, such as a call counter.
     """
 
-    def __init__(self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any]) -> None:
+    def __init__(self, module: nn.Module, arguments: FlatTree, compute: Callable[[Any], Any]) -> None:
         self.layers = list(module.modules())
         self.parameters = list(module.parameters())
         self.counters: set[str] = set()
@@ -100,7 +105,7 @@ class Sandbox:
         self._compute = compute
         self._precision = Precision(self.parameters[0].device)
         self._trained = [each for each in self.parameters if each.requires_grad and self._precision.records]
-        self._statistics = statistics_of(self.layers)
+        self._statistics = running_statistics(self.layers)
         self._needs_graph = False
 
     @contextmanager
@@ -110,7 +115,7 @@ class Sandbox:
         with ExitStack() as stack:
             # In inference mode, the observer would see functions such as dropout instead of their operators.
             stack.enter_context(torch.inference_mode(False))
-            stack.enter_context(own_random(device, SEED))
+            stack.enter_context(seeded_rng(device, SEED))
             stack.enter_context(self._precision.restored(autocast=False))
             if internals.loaded_compiler() is not None:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
@@ -121,14 +126,14 @@ class Sandbox:
                         stack.callback(buffers.update, replaced)
                         buffers.update({name: copies[id(each)] for name, each in replaced.items()})
             self._copies = [*copies.values()]
-            self._watch = Watch(self.layers, self._copies)
+            self._watch = StateWatcher(self.layers, self._copies)
             yield
 
-    def run(self, leaves: Sequence[Any], options: How) -> Run:
+    def run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
         """Run the module on these flattened arguments. Its own errors propagate.
 
         Raises:
-            Contradicted: If it has side effects or unsupported outputs.
+            NotShardable: If it has side effects or unsupported outputs.
         """
         if options.seeds is not None or self._needs_graph or not self._precision.records:
             return self._run(leaves, options)
@@ -142,18 +147,18 @@ class Sandbox:
         self._needs_graph = True  # the module computes gradients inside its forward pass
         return self._run(leaves, options)
 
-    def _run(self, leaves: Sequence[Any], options: How) -> Run:
+    def _run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
         """Run the forward pass and the optional backward pass, look for side effects, and restore the script's state."""
         records = self._precision.records
         leaves = [each.detach().requires_grad_() if records and _has_gradient(each) else each for each in leaves]
         inputs = [each for each in leaves if records and _has_gradient(each)]
-        leaves = leaves if options.rows is None else cut_rows(leaves, options.cuts, options.rows)
+        leaves = leaves if options.rows is None else slice_arguments(leaves, options.cuts, options.rows)
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
-        given = take_apart(arguments)
+        given = flatten_tree(arguments)
         first = internals.next_node_number()
         gradients: dict[Tensor, Tensor] = {}
-        others = take_apart((arguments[0][1:], arguments[1]))
-        observer = Observer(
+        others = flatten_tree((arguments[0][1:], arguments[1]))
+        observer = OperatorTracer(
             self._copies, [each for each in tensors_of(given) if each.dim()], options.chance, options.jitters
         )
         try:
@@ -162,33 +167,35 @@ class Sandbox:
                     if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
-                tree = take_apart(result, objects=True)
-                fills = is_filled(arguments, result)
+                tree = flatten_tree(result, objects=True)
+                fills = returns_input_dict(arguments, result)
                 results = tensors_of(tree)
                 depends = {}
-                form = Form.of(tree, given)
+                form = OutputStructure.of(tree, given)
                 if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
-                    raise Opaque
+                    raise OpaqueValue
                 if fills:  # the first argument is the output, so it may change
                     changed_arguments = has_changed(others, (arguments[0][1:], arguments[1]))
                 else:
                     changed_arguments = has_changed(given, arguments)
                 if changed_arguments:
-                    raise Contradicted(KEEPS)
+                    raise NotShardable(HAS_SIDE_EFFECTS)
                 if options.rows is None and not options.jitters:
-                    if uses_foreign(results, [*self._trained, *tensors_of(given)], first, observer.has_made):
-                        raise Contradicted(KEEPS)
+                    if reaches_outside_graph(
+                        results, [*self._trained, *tensors_of(given)], first, observer.owns_memory
+                    ):
+                        raise NotShardable(HAS_SIDE_EFFECTS)
                     depends = dependencies(results) if options.seeds is not None else {}
                 if self._watch.has_changed():
-                    raise Contradicted(KEEPS)
+                    raise NotShardable(HAS_SIDE_EFFECTS)
                 if options.seeds is not None and records:
                     seeds = options.seeds(results, observer.seen)
                     with observer.observing():
                         backward(results, seeds)
                     if self._watch.has_changed():
-                        raise Contradicted(KEEPS)
-        except Opaque:
-            raise Contradicted(RESULTS) from None
+                        raise NotShardable(HAS_SIDE_EFFECTS)
+        except OpaqueValue:
+            raise NotShardable(RESULTS) from None
         except Exception:
             if not observer.obstacle:
                 raise
@@ -199,12 +206,12 @@ class Sandbox:
             options.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values()
         )
         if observer.obstacle or has_unsupported_gradients:
-            raise Contradicted(observer.obstacle or KEEPS)
+            raise NotShardable(observer.obstacle or HAS_SIDE_EFFECTS)
         zeros = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
         owners = () if options.seeds is None else (*self._trained, *inputs)
         sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in owners])
         values = [each.detach().as_subclass(Tensor) for each in results]
-        return Run(values, form, observer.seen, sums, fills, depends, twins_of(results))
+        return RunResult(values, form, observer.seen, sums, fills, depends, duplicate_outputs(results))
 
 
 def _has_gradient(leaf: Any) -> bool:

@@ -1,1 +1,0 @@
-"""The shardability check, which tests whether sharding a forward pass preserves its outputs and gradients. Start with `Trial`."""
