@@ -396,6 +396,8 @@ def results_table(results: Sequence[CellResult]) -> Table:
     """Return the table with the results of a comparison, for a terminal of 80 columns."""
     entries = summarise(results)
     left_out = {"samples/s", "vs. barrier", *(() if any(entry.seeds > 1 for entry in entries) else ("min – max, s",))}
+    if all(entry.closing == REFERENCE for entry in entries):  # each method would be compared with itself
+        left_out.add("speedup")
     lines = []
     for entry in entries:
         first, *others = results_line(entry, metric_names(entries))

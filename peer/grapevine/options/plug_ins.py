@@ -19,7 +19,7 @@ def is_plug_in(value: object) -> bool:
     """Return whether a value of --algorithm or --topology names a class, rather than a built-in choice or a topology file."""
     if not isinstance(value, str) or ":" not in value or value.endswith(".json"):
         return False
-    return "/" not in value or ".py:" in value  # the loader explains why path/file.py:Class is invalid
+    return "/" not in value or ".py:" in value  # the loader explains that it needs a module, not a path
 
 
 def check_named_locally(remote: Mapping[str, object], local: Mapping[str, object]) -> None:
