@@ -25,7 +25,7 @@ from grapevine_topology import Schedule
 from tests.conftest import Grapevine
 from tests.launch.test_join import answer
 from tests.ports import free_address
-from tests.script.gossip.runs import check_same_model, run_local
+from tests.script.gossip.runs import QUIET, TRAIN, check_same_model, run_local
 from tests.script.machines import Start, machines
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/plug-ins.md").read_text()
@@ -200,6 +200,14 @@ def test_a_checkpoint_does_not_load_its_plug_ins(machine: Start) -> None:
 @pytest.mark.processes
 def test_a_script_trains_with_plug_ins(machine: Start, tmp_path: Path) -> None:
     check_same_model(run_local(machine, tmp_path, 2, " ".join(BOTH)))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_script_stops_if_its_plug_in_fails(machine: Start, module: Path) -> None:
+    module.write_text(module.read_text() + "Periodic.period = 0")
+    output = machine("run", *QUIET, "--local", "2", *BOTH, TRAIN).finish(2)
+    assert "mine:Periodic failed in round 0: ZeroDivisionError" in output
 
 
 LOOP = """

@@ -10,6 +10,7 @@ from typing import Any, get_args
 
 from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors
 from grapevine.options.methods import METHODS, PlugInOptions
+from grapevine.options.plug_ins import PlugInFailed
 from grapevine.protocols.gossip.algorithm import (
     Algorithm,
     PeerState,
@@ -21,7 +22,7 @@ from grapevine.protocols.gossip.algorithm import (
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.protocols.gossip.effects import Effect
 from grapevine.protocols.gossip.gossip_round import GossipAlgorithm
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine_topology import RoundPlan, Schedule
 
 _EFFECTS = get_args(Effect)
@@ -65,7 +66,7 @@ def _load(spec: str) -> type[Algorithm]:
                 raise
             except Exception as error:
                 message = f"--algorithm: {spec} failed in round {plan.round}: {describe_error(spec, error)}"
-                raise Fatal(ExitCode.CONFIG, message) from error
+                raise PlugInFailed(ExitCode.CONFIG, message) from error
 
     CheckedPlugIn.__name__ = plug_in.__name__  # Python's own error messages contain this name
     return CheckedPlugIn

@@ -10,9 +10,13 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from grapevine.system.exit_codes import ConfigError
+from grapevine.system.exit_codes import ConfigError, Fatal
 
 PLUG_IN_OPTIONS: Final = ("algorithm", "topology")
+
+
+class PlugInFailed(Fatal):
+    """A plug-in raised an exception during training. A script must stop too: alone, it would not train with the chosen algorithm."""
 
 
 def is_plug_in(value: object) -> bool:
