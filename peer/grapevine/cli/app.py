@@ -202,7 +202,7 @@ def compare(
         typer.Option("--scenario", help="Name or TOML file of a scenario; may be repeated", show_default="none"),
     ] = None,
     algorithms: Annotated[
-        str, typer.Option("--algorithms", help="Names of algorithms, separated by commas")
+        str, typer.Option("--algorithms", help="Algorithm names or module:Class, separated by commas")
     ] = "shared-batch, ring-all-reduce, dpsgd",
     closings: Annotated[
         str, typer.Option("--closings", help="Names of closing policies, separated by commas")

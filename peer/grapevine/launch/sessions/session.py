@@ -28,6 +28,7 @@ from grapevine.launch.slots import known_peers
 from grapevine.launch.slots.process import open_sharing_peer
 from grapevine.launch.slots.start import Slot, SlotSearch
 from grapevine.options.config import SCRIPT
+from grapevine.options.plug_ins import PlugInFailed
 from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.options.run_names import run_id, seed_of
 from grapevine.protocols.shared_batches.steps import Steps
@@ -159,7 +160,8 @@ class Session:
     def _failure(self, error: Exception) -> DaemonFailed:
         if not isinstance(error, Fatal | ConfigError):
             log.error("a training loop lost the connection to its cluster", exc_info=error)
-        return DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG))
+        code = error.code if isinstance(error, Fatal) else ExitCode.CONFIG
+        return DaemonFailed(str(error), int(code), is_refusal=isinstance(error, PlugInFailed))
 
     async def _run(self, number: int, slot: Slot, host: BasePeer) -> None:
         """Run the peer of a loop until it stops. Raises Fatal, also if it has stopped before `_join`."""
