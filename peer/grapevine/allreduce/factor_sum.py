@@ -1,8 +1,7 @@
 """PowerSGD (`--compress`) for tasks and loader sharding: two small all-reduces of factors replace that of the gradient.
 
 Both belong to one `AllReducePlan`, so the leader retries both if a peer is lost. A script runs the codec (low_rank.py) on its own device.
-A task
-keeps its gradient and optimizer in the daemon, so its codec runs here.
+A task keeps its gradient and optimizer in the daemon, so its codec runs here.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Medians for the process of a script. It must not import `statistics`, because the user can have a file with that name."""
+"""Medians without importing `statistics`: in the script's process, a `statistics.py` of the user can shadow that module."""
 
 from __future__ import annotations
 

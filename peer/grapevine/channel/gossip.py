@@ -226,7 +226,7 @@ class MixedModel(NamedTuple):
         rates: For sites: each optimizer's highest learning rate among the largest other sites; empty while this site's own schedule
             applies.
         work: For sites: this site's fraction of the total work.
-        sum: With gradient all-reduce: the reply to an `GradientReady`.
+        sum: With gradient all-reduce: the reply to a `GradientReady`.
         applied: With gradient all-reduce: the last all-reduce that the new model includes.
         moments: With gradient all-reduce: the path of the common optimizer state after `applied`.
         has_drifted: Whether this peer ever had to copy a state because its weights diverged.

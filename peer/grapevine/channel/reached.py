@@ -1,4 +1,7 @@
-"""The file through which a script reports its progress to its launcher."""
+"""The file through which a script reports its progress to its launcher, the `grapevine run` process on its host.
+
+The file outlives a crash of the script. If several peers run in one folder, their launchers use it to decide whose results to keep.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-#: The prefix of the warning for a script that wrote its results, although a site was missing at the end of the run.
+#: The prefix of the warning for a script that wrote its results, although a site (a peer with private data) was missing at the end.
 ENDED_WITHOUT: Final = "the run ended without"
 
 

@@ -102,7 +102,7 @@ class Start(NamedTuple):
 
     Attributes:
         share: Its shard of each batch.
-        saves: Whether it must first send its state (`Saved`).
+        saves: Whether it must first send its state (`StateWritten`).
     """
 
     share: ShardAssignment
@@ -116,7 +116,7 @@ class GradientReduced(NamedTuple):
         sum: The result's metadata.
         share: The loop's next shard assignment, if there is one.
         num_behind: How many steps the loop is behind.
-        saves: Whether it must send its state (`Saved`) after this step.
+        saves: Whether it must send its state (`StateWritten`) after this step.
         alone_seconds: How long it may continue without the daemon, because no other peer takes part.
         has_quantized: Whether any vector was quantized to int8 so far.
         round_trip: The round-trip time to the farthest peer, in seconds; 0 if unknown.

@@ -1,6 +1,6 @@
 """Connects a script that exchanges gradients with the rounds of its peer.
 
-The script sends an `GradientReady` with each gradient.
+The script sends a `GradientReady` with each gradient.
 It gets a reduced gradient only while a round is open, so it still waits when a checkpoint
 is due.
 """

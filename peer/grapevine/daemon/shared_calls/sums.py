@@ -113,9 +113,8 @@ class CallReducer:
                 host.fail()
         buffered_bytes = sum(buffered.nbytes for buffered, _ in self._buffered.values())
         node_leader = self._neighbors().get(route.gates[self._slot])
-        is_valid = (
-            node_leader is None or node_leader._sums.get(close.step) is host
-        )  # otherwise its buffer was already reused
+        # If the node leader no longer has this all-reduce, its buffer was already reused.
+        is_valid = node_leader is None or node_leader._sums.get(close.step) is host
         has_room = not buffered_bytes or buffered_bytes + 4 * size <= MAX_KEPT_BYTES
         if result is not None and is_valid and not role and has_room:
             self._buffered[position] = result

@@ -1,6 +1,7 @@
 """The exchanges of one peer with its neighbours: with whom it opens one, which vectors have arrived, and when it gives up.
 
-`Host` (host.py) uses this module for the effects `Exchange`, `Gather` and `Reply`. The daemon or the simulator transfers the vectors.
+`RoundInterpreter` (host.py) uses this module for the effects `Exchange`, `Gather` and `Reply`.
+The daemon or the simulator transfers the vectors.
 """
 
 from __future__ import annotations

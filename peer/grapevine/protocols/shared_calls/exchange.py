@@ -1,4 +1,4 @@
-"""Collects the shards of one log entry on the leader, and reassigns those that are late, lost or wrong to backup workers."""
+"""Collects the shards of one log entry on the leader, and reassigns those that are late, lost or wrong to other peers."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class LogEntry(NamedTuple):
     data: Data = b""
 
 
-#: The keys and hexadecimal values of a `torch.distributed.RecordStore`.
+#: The keys and hexadecimal values of a `torch.distributed.Store`.
 StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, lambda text: bytes.fromhex(text).hex()]], ...]
 
 
@@ -474,10 +474,9 @@ class ScriptRequest(NamedTuple):
 
     Attributes:
         position: The script's position.
-        until: What the reply waits for, besides the answers to any `ShardReport` or `SharedValue` in `data`.
-            With "entry", the log must reach
-            `position`, unless no peer got that far. With "step", another peer must take a later optimizer step. With "end", no peer may
-            need this script any more.
+        until: What the reply waits for, besides the answers to any `ShardReport` or `SharedValue` in `data`. With "entry", the log must
+            reach `position`, unless no peer got that far. With "step", another peer must take a later optimizer step. With "end", no peer
+            may need this script any more.
         cached: The position of the last entry that the script already has.
         stepped: The position of its last optimizer step with current weights.
         is_exact: Whether its weights are current.
@@ -493,8 +492,7 @@ class ScriptRequest(NamedTuple):
         lead: The state that ends a fast-forward must be this many training passes ahead.
         number: The sequence number, which the reply repeats.
         data: Encoded messages, packed by `join`: the `LogEntry` of each replicated pass, and any `ShardReport`,
-            `StateOffer`, `SharedValue`, `FingerprintReport` or
-            `Notice`.
+            `StateOffer`, `SharedValue`, `FingerprintReport` or `Notice`.
     """
 
     position: Position

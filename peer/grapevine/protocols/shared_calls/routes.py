@@ -2,6 +2,9 @@
 
 The peers of each host first reduce their vectors locally. One of them, the node leader (`Route.gates`), then all-reduces the result with
 the other hosts. With `--trusted-network`, all peers use one torch.distributed process group instead.
+
+The cluster's leader chooses the route. `close` is its plan for the all-reduce: `close.owners` contribute a vector, and the other
+participants only receive the result. Only a streamed all-reduce, which overlaps with the backward pass, can use torch.distributed.
 """
 
 from __future__ import annotations

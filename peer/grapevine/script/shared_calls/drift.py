@@ -2,8 +2,7 @@
 
 Replicated computations round differently on each peer, and training amplifies the difference. A mismatch counts as drift if it is small
 or a replicated computation can explain it, and if it does not return right after a weight broadcast (recovery/weight_broadcast.py).
-Whatever the
-cause, the leader never uses a shard from a mismatched peer.
+Whatever the cause, the leader never uses a shard from a mismatched peer.
 """
 
 from __future__ import annotations

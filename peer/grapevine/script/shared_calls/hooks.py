@@ -96,9 +96,8 @@ class TorchHooks:
         self._group = group
         self._network = network
         self._parts: tuple[Communicator, PendingGradients, FastForward] | None = None
-        self._signatures: dict[
-            int, dict[tuple[object, object], CallSignature]
-        ] = {}  # by the id of their module or trainer
+        # The outer key is the id of the module or trainer.
+        self._signatures: dict[int, dict[tuple[object, object], CallSignature]] = {}
         self._unread = UnreadCalls()
         self._replays = RngHistory()
         self._admission = CheckScheduler()

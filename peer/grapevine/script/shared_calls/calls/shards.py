@@ -78,7 +78,7 @@ class ShardRunner:
         kept: The shards that await their backward pass, by sample range.
         old_weights: The previous values of parameters that changed since the forward pass.
         chance: The random seeds.
-        has_snapshot: Whether the arguments and the module's state were copied. This is skipped until a fast-forward is nearly over.
+        has_snapshot: Whether the arguments and the module's state were copied. False only while this peer is far behind in a fast-forward.
     """
 
     def __init__(
@@ -182,7 +182,8 @@ class ShardRunner:
 
         Args:
             rows: The sample range.
-            aliases: Tensors to use in place of the differentiable arguments and the trainable parameters.
+            aliases: Tensors to use in place of the differentiable arguments and the trainable parameters. They are views of these,
+                so their gradients include only this forward pass, and can be differentiated again.
 
         Raises:
             ClusterError: If the weights changed and there is no copy of their previous values.

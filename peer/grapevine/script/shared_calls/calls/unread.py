@@ -48,7 +48,7 @@ class UnreadCalls:
         ]
         wanted = set(changing) if calls else set()
         copies: dict[Tensor, Tensor] = {}
-        with suppress(torch.OutOfMemoryError):  # `ShardReport.compute` raises an error if it needs them
+        with suppress(torch.OutOfMemoryError):  # `ShardRunner.compute` raises an error if it needs them
             for shards in (call.shards for call in calls):
                 for each in wanted.intersection(shards.parameters).difference(shards.old_weights):
                     if each not in copies:

@@ -1,2 +1,5 @@
 """The shardability check, which tests whether sharding a forward pass preserves its outputs and gradients.
-Start with `ShardabilityCheck`."""
+
+Start with shardability.py. In this package, a "run" is one execution of the module in the sandbox (sandbox.py), and `seeds` are the
+`grad_outputs` of its backward pass.
+"""

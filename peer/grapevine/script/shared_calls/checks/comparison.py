@@ -5,7 +5,8 @@
 3. The probe batch also runs as two shards, with gradients. These reveal dependencies between samples that the outputs hide,
    for example behind a zero-initialized layer.
 
-If the probe batch is the full batch, experiments 2 and 3 use the same shards.
+If the probe batch is the full batch, experiments 2 and 3 use the same shards. The comparison also finds each output's merge rule:
+whether the shards' values are concatenated, summed, averaged or identical.
 
 Kernels round differently for different shapes, so the outputs may differ slightly. They must then pass two more tests. At a fixed
 batch shape, a sample's outputs must not depend on the other samples. And the difference must not exceed the measured effect of
@@ -87,9 +88,8 @@ class ShardComparison:
         self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
         self._independent: set[int] = set()  # the outputs that passed the independence test
-        self._shard_runs: list[
-            RunResult
-        ] = []  # the shards of the full batch, if the gradient comparison can reuse them
+        # The shards of the full batch, if the gradient comparison can reuse them.
+        self._shard_runs: list[RunResult] = []
 
     def _run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
         return self._compute(leaves, options._replace(chance=self._chance))
@@ -291,7 +291,10 @@ class ShardComparison:
         return errors
 
     def _errors_of_pairs(self) -> dict[int, float]:
-        """Return how much each reduced output violates f(a, b) + f(b, a) = f(a, a) + f(b, b), which holds for independent samples."""
+        """Return how much each output without a batch dimension, such as a loss, violates f(a, b) + f(b, a) = f(a, a) + f(b, b).
+
+        f(a, b) is the output for a batch of the samples a and b. The equation holds if samples are independent.
+        """
         numbers = [number for number, join in enumerate(self._spec.joins) if not isinstance(join, int)]
         shares = counts.weights_of(self._spec.counts, self._probe, self.cuts)[0]
         terms = {number: list[Tensor]() for number in numbers}

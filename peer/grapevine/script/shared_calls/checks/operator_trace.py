@@ -1,7 +1,7 @@
 """Intercepts every operator during a shardability check.
 
-It removes randomness and batch statistics so that runs are comparable, and aborts the forward pass before it modifies one of the
-script's tensors.
+The check runs a module on a full batch and on its shards. The tracer removes randomness and batch statistics so that these runs are
+comparable, and aborts a run before it modifies one of the script's tensors.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class OperatorTrace:
         denominators: The scalars that it divided by, including those inside means.
         compared: The integers that it compared tensors with, such as a padding index.
         draws: Whether it drew random numbers.
-        decides: Whether any of them was a scalar or uniform, so that the model may branch on it.
+        decides: Whether it drew a single random number or uniform ones. Models often branch on these, as in LayerDrop.
         normalizes: Whether it used BatchNorm with batch statistics.
         path: A hash of its operators and their output shapes.
         roundoff: The relative rounding error of its least precise summation.
@@ -159,7 +159,7 @@ class OperatorTracer(internals.TorchDispatchMode):
             self.stop(HAS_SIDE_EFFECTS)
 
     def before_read(self, tensor: Tensor) -> None:
-        """Abort the run if it converts a float that depends on the samples to Python. Such a value is usually logged, irreversibly."""
+        """Abort the run if it reads a sample-dependent float, as with `.item()`. The model may log that value, which can't be undone."""
         if tensor.is_floating_point() and _memory(tensor) in self._sample_dependent:
             self.stop(HAS_SIDE_EFFECTS)
 
@@ -231,9 +231,8 @@ class OperatorTracer(internals.TorchDispatchMode):
             self.seen.draws = True
             self.seen.decides = self.seen.decides or decides
             replace_draw(name, named, result, self._chance if decides else 0.5)
-        elif (
-            name == "sort" and self.seen.draws and _memory(args[0]) not in self._sample_dependent
-        ):  # a random permutation
+        elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._sample_dependent:
+            # Sorting random numbers makes a permutation. Their constant replacements would give the identity, which hides any mixing.
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
         elif internals.backward_pass_id() < 0:
             self._note_division(name, args, named, result)

@@ -1,4 +1,8 @@
-"""Loads a batch, and records what another process needs to skip it. This runs in the DataLoader's workers, if it has any."""
+"""Loads a batch, and records what another process needs to skip it. This runs in the DataLoader's workers, if it has any.
+
+A fast-forwarding peer does not load its batches. It builds a placeholder from each batch's outline (outline.py), and sets the random
+generators and the position of a streaming dataset as if it had loaded the batch.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ class LoadedBatch(NamedTuple):
 
     Attributes:
         seconds: How long loading took.
-        changes: The encoded states that loading has changed. Empty if they can't be restored.
-        outline: The encoded outline of the batch. Empty if the batch can't be skipped.
+        changes: The encoded states, after loading, of the RNGs that it used and of a streaming dataset. Empty if they can't be restored.
+        outline: The batch's encoded structure, small values and tensor shapes. Empty if the batch can't be skipped.
         obstacle: Why the batch can't be skipped.
     """
 
@@ -40,8 +44,8 @@ class BatchRequest(NamedTuple):
     """The request for a batch, which a worker gets instead of the bare indices.
 
     Attributes:
-        changes: The changes of the batches that were skipped since the last request.
-        is_described: Whether the result needs more than the batch and the time.
+        changes: The RNG and dataset states to restore first, because batches were skipped since the last request.
+        is_described: Whether to also record the state changes, the outline and the checksum.
         destination: Where the other processes of this host get the result.
     """
 

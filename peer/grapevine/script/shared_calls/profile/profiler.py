@@ -33,7 +33,7 @@ from grapevine.system.own_process import print_notice
 #: Running totals by name: the seconds of each `TimeBreakdown` account, and the counters that `Profiler.add` lists.
 Sums: TypeAlias = defaultdict[str, float]
 
-#: The page and the metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
+#: The peer's web page and metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
 NUM_SNAPSHOTS: Final = 4
 MARK_SECONDS: Final = 10.0
 #: The costs of at most this many call signatures are reported to the daemon, at this interval.
@@ -42,7 +42,8 @@ COSTS_SECONDS: Final = 0.2
 #: Advice during the run needs this many steps after the first one, or fewer steps that take this many seconds.
 ADVICE_STEPS: Final = 4
 LONG_ADVICE_SECONDS: Final = 20.0
-#: The time categories that a run on a single machine would not have.
+#: The time categories that a run on a single machine would not have. "trials" are shardability checks, "link" is communication,
+#: "codec" is compression, and "sharing" is Grapevine's overhead.
 CLUSTER_CATEGORIES: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
 
 
@@ -50,7 +51,7 @@ class Profiler:
     """Collects the timings of one peer, for the leader's sharding plan, the monitoring and the final summary.
 
     Attributes:
-        signatures: All call signatures.
+        signatures: All call signatures. Each stands for the forward passes of one module with similar inputs.
         steps: The number of optimizer steps.
         loss: The loss of the last backward pass.
         num_machines: The largest number of peers that were connected at once.
@@ -129,6 +130,8 @@ class Profiler:
         - "loader": the seconds spent waiting for DataLoaders.
         - "rows", "own rows": the samples of all peers, and those that this peer computed.
         - "work": the number of input elements of the outermost forward passes.
+        - "launching": the seconds that the CPU spent launching optimizer steps on a device.
+        - "replies with company": the number of daemon replies whose plan found sharding worthwhile.
         """
         self._sums[name] += amount
 
@@ -210,7 +213,7 @@ class Profiler:
         self.add("alone", work * signature.costs.factor / fastest if fastest else 0.0)
 
     def gap(self) -> float:
-        """Return the seconds since the previous log entry, and start timing the next interval."""
+        """Return the seconds since the previous entry of the replicated log, and start timing the next interval."""
         before = self._logged_at
         self._logged_at = time.monotonic()
         return self._logged_at - before

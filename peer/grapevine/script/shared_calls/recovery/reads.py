@@ -202,9 +202,8 @@ class TensorReadLog:
         while self._unconfirmed:
             self._report_missing(self._unconfirmed.popitem()[1], may_decide=True)
         if self._unmatched and self._logged is not None and self._logged[0].keys() - self._lines.keys():
-            self._report_missing(
-                self._unmatched, may_decide=True
-            )  # another version of Python may have logged it with that key
+            # Another version of Python may have logged the read with that key.
+            self._report_missing(self._unmatched, may_decide=True)
         self._unmatched = ""
         if self._values:
             first = {

@@ -2,6 +2,9 @@
 
 Buckets move through a pipeline: flatten on the device, all-reduce in the process group, copy to pinned memory, all-reduce through the
 daemon, and copy back. The role of the process determines which of these stages it runs.
+
+Unlike in DDP, the process group spans only one host, except with `--trusted-network`. The daemons all-reduce between hosts. A "stream" is
+an all-reduce in progress, not a CUDA stream.
 """
 
 from __future__ import annotations
@@ -246,7 +249,7 @@ class GradientBuckets:
 
 
 def _bucket_ranges(layout: GradientLayout, min_bytes: int) -> list[slice]:
-    """Return the buckets. The last one has all flags, so it is never complete during the backward pass."""
+    """Return the buckets. The last one holds the parameters' has-gradient flags, so it is never complete during the backward pass."""
     num_bytes = min(max(layout.size * layout.dtype.itemsize // NUM_BUCKETS + 1, min_bytes), MAX_BYTES)
     starts = range(0, max(layout.stops[-1], 1), num_bytes // layout.dtype.itemsize)
     return [*map(slice, starts, (*starts[1:], layout.size))]

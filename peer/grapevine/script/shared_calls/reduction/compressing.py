@@ -1,8 +1,9 @@
 """PowerSGD (`--compress`) for the default engine: two small all-reduces (allreduce/low_rank.py) replace that of the gradients.
 
-Both are ordinary all-reduces, so backup workers cover for stragglers. A peer that misses a result computes the exact gradient of the full
-batch instead. Its weights then differ from those of the other peers, often by too little for the fingerprint of a forward pass to detect.
-It therefore reports the miss in the fingerprint of its next all-reduce, and recovery/weight_broadcast.py resynchronizes the weights.
+Both are ordinary all-reduces, so other peers can take over a straggler's shard. A peer that misses a result computes the uncompressed
+gradient of the full batch instead. Its weights then differ from those of the other peers, often by too little to show in a `Fingerprint`,
+which compares a few weights up to rounding. The peer therefore flags the miss in the fingerprint of its next all-reduce, and
+recovery/weight_broadcast.py resynchronizes the weights.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ from grapevine.script.shared_calls.communicator import RATIO, AllReduceRequest, 
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
 from grapevine.script.shared_calls.tensors.call_context import Precision
 
-#: Residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
+#: Error-feedback residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
 MAX_AGE: Final = 32
-#: The values of `Fingerprint.weights` in the second all-reduce. They are so close that a mismatch is repaired silently, as drift.
+#: The flag for a missed result, sent as `Fingerprint.weights` in the second all-reduce. The two values differ enough to be a mismatch, but
+#: so little that drift.py treats it as numerical drift, and the weights are resynchronized without a warning.
 IN_SYNC: Final = (1.0,)
 AFTER_LOST_SUM: Final = (1.0 + 2 * TOLERANCE,)
 
@@ -68,8 +70,8 @@ class GradientCompressor:
     def record_step(self, optimizer: Optimizer) -> None:
         """Record which optimizer stepped, which selects the codecs for the following backward passes.
 
-        Each phase has its own residuals, because a GAN discards the discriminator gradients from its generator's pass. LBFGS turns
-        compression off, because it estimates curvature from differences of gradients.
+        The passes after each optimizer have their own residuals, because a GAN discards the discriminator gradients from its generator's
+        pass. LBFGS turns compression off, because it estimates curvature from differences of gradients.
         """
         self._phase = id(next((each for group in optimizer.param_groups for each in group["params"]), None))
         self._needs_exact = isinstance(optimizer, LBFGS)

@@ -62,11 +62,11 @@ class BaseGroup(ABC):
         """Mark the group as failed, and abort its collectives."""
 
     def all_reduce(self, tensor: Tensor) -> Any:
-        """Start an in-place all-reduce, and return its `ShardableCall` handle. Raises GroupFailed."""
+        """Start an in-place all-reduce, and return its `torch.distributed.Work` handle. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.allreduce([tensor]))
 
     def broadcast(self, tensor: Tensor) -> Any:
-        """Start a broadcast from the node leader, and return its `ShardableCall` handle. Raises GroupFailed."""
+        """Start a broadcast from the node leader, and return its `torch.distributed.Work` handle. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.broadcast([tensor]))
 
     def wait(self, work: Any, seconds: float) -> None:
@@ -89,12 +89,8 @@ class BaseGroup(ABC):
         """Call into the backend. On an error, mark the group as failed and raise GroupFailed."""
         try:
             return function()
-        except (
-            RuntimeError,
-            ValueError,
-            TypeError,
-            AttributeError,
-        ) as error:  # backends differ between versions of torch
+        except (RuntimeError, ValueError, TypeError, AttributeError) as error:
+            # The type of the error depends on the backend and the version of torch.
             self.fail(str(error).partition("\n")[0][:200])
             raise GroupFailed from None
 

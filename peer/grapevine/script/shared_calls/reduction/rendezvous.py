@@ -20,7 +20,7 @@ _Store: Any = getattr(dist, "Store", object)  # some builds of torch lack it
 
 
 class MessageStore(_Store):  # type: ignore[misc]
-    """An in-memory `torch.distributed.RecordStore`.
+    """An in-memory `torch.distributed.Store`.
 
     Attributes:
         published: The items that this process set, to be sent to the other processes.

@@ -91,7 +91,7 @@ class AttributeSource(NamedTuple):
 
 
 class ResultType(NamedTuple):
-    """How to restore the class and the attributes of a result. Each attribute has a `AttributeSource` or a constant value."""
+    """How to restore the class and the attributes of a result. Each attribute has an `AttributeSource` or a constant value."""
 
     cls: type[Tensor]
     attributes: dict[str, Any]
