@@ -28,7 +28,7 @@ def lines_with(pattern: str) -> str:
 
 
 FORECAST, DPSGD, MATCHA = "examples/forecast.py", lines_with(" up .* dpsgd"), lines_with(" up .* matcha")
-LOSS, ACCURACY, TARGET = r"validation loss \S+", r"accuracy on all kinds \S+", r"target loss +[\d.]+ s"
+LOSS, ACCURACY, TARGET = r"validation loss \S+", r"accuracy on all classes \S+", r"target loss +[\d.]+ s"
 #: For each row of the table: its commands, and the pattern of its result in their output.
 ROWS = {
     "forecast.py, `python` with one thread": (f"OMP_NUM_THREADS=1 python {FORECAST}", LOSS),

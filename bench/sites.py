@@ -192,7 +192,7 @@ def cells(row: Row, saved: Mapping[str, Result]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", nargs="+", default=[""], metavar="WORD", help="only rows with such a word")
-    parser.add_argument("--repeats", type=int, default=1, help="so many seeds for each row")
+    parser.add_argument("--repeats", type=int, default=1, help="number of seeds for each row")
     parser.add_argument("--again", action="store_true", help="forget the stored runs of the selected rows")
     parser.add_argument("--table", action="store_true", help="execute nothing")
     parser.add_argument("--insert", action="store_true", help="write the table into the docs")

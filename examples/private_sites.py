@@ -54,5 +54,5 @@ for _ in range(given.epochs):
 
 with torch.no_grad():
     predicted = model(read("t10k-images-idx3", 16).view(-1, 784) / 255 - 0.3).argmax(1)
-print(f"accuracy on all kinds {(predicted == read('t10k-labels-idx1', 8)).float().mean():.1%}")
+print(f"accuracy on all classes {(predicted == read('t10k-labels-idx1', 8)).float().mean():.1%}")
 print(f"epsilon of this site {engine.get_epsilon(1e-5):.2f}")

@@ -2,7 +2,7 @@
 of four sites has ten times as many as the last one.
 
 apt install dataset-fashion-mnist        # 70,000 pictures, 30 MB
-python examples/sites.py --site 0        # one site alone learns only its own kinds
+python examples/sites.py --site 0        # one site alone learns only its own classes
 grapevine run --local 4 --partition own examples/sites.py --site {peer}
 """
 
@@ -22,7 +22,7 @@ parser.add_argument(
 parser.add_argument("--sites", type=int, default=4, choices=range(1, 11))
 length = parser.add_mutually_exclusive_group()
 length.add_argument("--epochs", type=int, default=3)
-length.add_argument("--steps", type=int, help="train on so many batches instead")
+length.add_argument("--steps", type=int, help="train on this many batches instead")
 parser.add_argument("--lr", type=float, default=3e-3)
 parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--batch", type=int, default=32)
@@ -72,9 +72,9 @@ for epoch in range(given.epochs):
         criterion(model(x), y).backward()
         optimizer.step()
         schedule.step()
-    print(f"epoch {epoch + 1}: accuracy on own kinds {evaluate(validation):.1%}", flush=True)
+    print(f"epoch {epoch + 1}: accuracy on local classes {evaluate(validation):.1%}", flush=True)
 
 images, labels = read("t10k")
 accuracy = evaluate(TensorDataset(images / 255, labels))
-print(f"accuracy on all kinds {accuracy:.1%}")
+print(f"accuracy on all classes {accuracy:.1%}")
 torch.save(model.state_dict(), given.save)

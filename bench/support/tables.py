@@ -77,7 +77,7 @@ def main(benchmark: str, description: str | None, parts: Mapping[str, Part]) -> 
     parser.add_argument(
         "--rows", nargs="+", default=[""], metavar="WORD", help="only runs with such a word in the name"
     )
-    parser.add_argument("--repeats", type=int, default=9, help="at most so many runs for each row")
+    parser.add_argument("--repeats", type=int, default=9, help="at most this many runs for each row")
     parser.add_argument("--table", action="store_true", help="only print the tables")
     parser.add_argument("--insert", action="store_true", help="print the tables and write them into the docs")
     parser.add_argument("--quick", action="store_true", help="only test the benchmark with a few steps")

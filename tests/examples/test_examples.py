@@ -65,7 +65,7 @@ def test_a_site_alone_learns_only_its_own_classes(start: Start, tmp_path: Path) 
     def accuracy(*words: str) -> float:
         common = ["--data", str(FASHION), "--save", str(tmp_path / "model.pt")]
         output = start("examples/sites.py", *common, *words).finish(seconds=LIMIT_SECONDS)
-        assert output.count("accuracy on own kinds") == (2 if "--epochs" in words else 1)
+        assert output.count("accuracy on local classes") == (2 if "--epochs" in words else 1)
         return float(output.split()[-1].removesuffix("%"))
 
     assert 20 < accuracy("--site", "0", "--sites", "4", "--steps", "300", "--batch", "16") <= 30
@@ -104,7 +104,7 @@ def test_sites_with_opacus_learn_all_kinds_within_their_privacy_budget(tmp_path:
         )
         machine("run", "--local", "3", "--partition", "own", "--log-dir", "logs", *script).finish(seconds=LIMIT_SECONDS)
     outputs = "".join(each.read_text() for each in (tmp_path / "logs").glob("peer-*.log"))
-    (accuracy,) = set(re.findall(r"all kinds ([\d.]+)%", outputs))
+    (accuracy,) = set(re.findall(r"all classes ([\d.]+)%", outputs))
     assert float(accuracy) > 50
     assert [*map(float, re.findall(r"this site ([\d.]+)", outputs))] == pytest.approx([3.0] * 3, abs=0.02)
     assert "grapevine: warning" not in outputs

@@ -40,7 +40,7 @@ GROUPS = {
     "task": "Training",
     "scenario": "Emulated devices and network",
     "target_loss": "End and results",
-    "peer": "This machine",
+    "peer": "This peer",
     "log_level": "Logs and traces",
 }
 #: Finds the part "(default: ...)" of an option's description. Options have it if their default depends on other options.

@@ -573,7 +573,7 @@ class Cluster:
             failure = self._failure()
             must_restart = self._split.catch_up.follows_peer and not self._number and not stop_signals.received
             if must_restart and self._folder is not None:
-                Reload(ALL_LOADERS, "the script has ended in skipped steps").save(self._folder)
+                Reload(ALL_LOADERS, "the script ended while it was skipping steps").save(self._folder)
         elif self._hooks.is_connected:
             _, pending, forward = self._hooks.parts
             if is_complete and self._optimizers is not None:  # the program goes on, and may read the gradients

@@ -36,7 +36,7 @@ from grapevine.system.own_process import print_notice
 #: Grapevine prints a notice if no peer answers within this many seconds.
 SILENT_SECONDS: Final = 30.0
 LENT: Final = "lent "
-DEPARTURES: Final = {"": "", "ended": "a peer has left; ", "lost": "a peer is lost; "}
+DEPARTURES: Final = {"": "", "ended": "a peer left; ", "lost": "a peer is lost; "}
 ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
 
 
@@ -212,7 +212,7 @@ class DaemonConnection:
             try:
                 message = receive(self._connection)
             except (EOFError, OSError, ValueError):
-                self.lose("the Grapevine daemon of this loop has ended")
+                self.lose("the Grapevine daemon of this loop exited")
                 return None
             match message:
                 case DaemonFailed(sentence, code, is_refusal):

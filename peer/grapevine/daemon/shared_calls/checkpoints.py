@@ -111,7 +111,7 @@ class CallCheckpoints:
     async def _batch(self, after: Position, last: Position) -> tuple[list[LogRecord], Position]:
         batch = self._log.batch(after, last)
         if after < self._log.forgotten:
-            raise OSError(errno.EIO, "a part of the log is lost, because the temporary folder was full or unusable")
+            raise OSError(errno.EIO, "some log entries were lost, because the temporary folder was full or unusable")
         return batch
 
     async def finish(self) -> None:

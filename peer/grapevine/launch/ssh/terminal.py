@@ -17,7 +17,7 @@ from grapevine.system.exit_codes import ConfigError
 
 #: If the reader of the output is behind by this many bytes, further output is left out.
 MAX_WAITING_BYTES: Final = 1 << 26
-LEFT_OUT: Final = b"\ngrapevine: some output was left out, because it was not read; --log-dir saves all of it\n"
+LEFT_OUT: Final = b"\ngrapevine: some output was dropped, because it was not read; --log-dir saves all of it\n"
 
 
 class Terminal:

@@ -470,7 +470,7 @@ class ModuleCall(ShardableCall):
         for (result, join), travels in zip(pairs, self._select_eager_outputs(sharding_spec.form, sizes), strict=True):
             fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
             if not (travels or fits_float32) or result.is_complex():
-                raise NotShardable("it has large results that float32 can't hold")
+                raise NotShardable("it has large outputs that float32 can't represent")
             if isinstance(join, int):
                 dim = join
             else:
