@@ -19,14 +19,19 @@ from grapevine.assembly.parts import make_schedule
 from grapevine.assembly.plug_ins import load_topology
 from grapevine.launch.slots.start import Place, take_slot
 from grapevine.options.config import SCRIPT, validated
+from grapevine.options.methods import METHODS
+from grapevine.options.plug_ins import check_named_locally
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import Schedule
 from tests.conftest import Grapevine
+from tests.daemon.rig import PATIENT
+from tests.daemon.rig import config as peer_config
 from tests.launch.test_join import answer
 from tests.ports import free_address
 from tests.script.gossip.runs import QUIET, TRAIN, check_same_model, run_local
 from tests.script.machines import Start, machines
+from tests.sim.test_agreement import run_both
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/plug-ins.md").read_text()
 BOTH = ("--algorithm", "mine:Periodic", "--topology", "mine:Path")
@@ -80,9 +85,98 @@ def test_plan_shows_plug_in_topologies(grapevine: Grapevine) -> None:
     assert varying["rounds_to_consensus"] is None
 
 
-def test_the_default_algorithm_does_not_silently_ignore_weights(grapevine: Grapevine) -> None:
-    Path("edges.json").write_text("[[0, 1, 0.1], [1, 2, 0.2], [2, 3, 0.3]]")
-    assert "add --algorithm dpsgd" in grapevine(*SIMULATE, "--topology", "edges.json").err
+@pytest.mark.parametrize("algorithm", [None, *METHODS])
+def test_edge_weights_are_used_or_rejected(algorithm: str | None) -> None:
+    Path("edges.json").write_text("[[0, 1, 0.1]]")
+    config = validated({"topology": "edges.json", "peers": 2, **({"algorithm": algorithm} if algorithm else {})})
+    if algorithm in ("dpsgd", "choco-sgd", "qg-dsgdm", "gradient-tracking", "al-dsgd"):
+        assert make_schedule(config).plan(0, 0).weights == (0.1,)
+    else:
+        with pytest.raises(ConfigError, match="can't use the edge weights"):
+            make_schedule(config)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_comparison_names_the_algorithms_without_edge_weights(grapevine: Grapevine) -> None:
+    words = (
+        "compare",
+        "--simulate",
+        *SIMULATE[1:],
+        "--task=timing",
+        "--seeds=1",
+        "--closings=barrier",
+        "--topology=mine:Path",
+    )
+    assert "matcha can't use the edge weights" in grapevine(*words, "--algorithms=shared-batch,matcha").err
+    done = grapevine(*words, "--algorithms=mine:Periodic,matcha")
+    assert done.code == 0, done.err
+    assert re.findall(r"(\w+) can't use edge weights", done.out) == ["matcha"]
+    (graph,) = Path("comparison").glob("*/graph-*.json")
+    assert json.loads(graph.read_text()) == [[0, 1], [1, 2], [2, 3]]
+
+
+def test_a_topology_file_may_be_named_like_a_class(grapevine: Grapevine) -> None:
+    Path("mine:Path").write_text("[[0, 1], [0, 2], [0, 3]]")
+    assert json.loads(grapevine("plan", "--json", "--topology", "mine:Path").out)["num_peers"] == 4
+    config = validated({"topology": "mine:Path", "peers": 4})
+    assert config.algorithm == "relay"
+    assert make_schedule(config).links(0, 0) == (1, 2, 3)
+    check_named_locally({"topology": "mine:Path"}, {})
+    with pytest.raises(ConfigError, match="add --algorithm"):
+        check_named_locally({"algorithm": "mine:Path"}, {})
+    assert not Path("imported").exists()
+
+
+ROUND = """
+class Mine(GossipAlgorithm):
+    def round(self, plan):
+        x, others = self.state.params, plan.neighbors
+        done = yield Accumulate()
+        {}
+        return Update(done)
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("self.state.params = x / 2", "does not update the model"),
+        ("yield from gossip_round(self, plan)", r"only once.*mine.py, line \d+"),
+        ("for _ in 'ab': yield from mix_with_neighbors(self, plan, done)", "needs phase=1"),
+        ("yield Exchange.swap(range(4), x)", "only with plan.neighbors"),
+        ("yield Exchange.swap(others, x.half())", "can't send a torch.float16"),
+        ("yield Exchange.swap(others, x[None])", "flat, contiguous"),
+        ("yield Exchange.swap(others, x[::2])", "flat, contiguous"),
+        ("yield Exchange.swap(others, x[plan.peer :])", "elements instead of"),
+        ("yield Exchange.swap(others, x)", "bf16 has no effect"),
+        ("return Update(x)", "Update.accumulated must be"),
+        ("return Update(done, Inbox({}))", "Update.lost must be"),
+    ],
+)
+def test_a_mistake_in_a_round_is_explained(grapevine: Grapevine, module: Path, line: str, message: str) -> None:
+    module.write_text(HEADER + ROUND.format(line))
+    done = grapevine(*SIMULATE, "--algorithm", "mine:Mine", "--wire-dtype", "bf16")
+    assert done.code == 2, done.err
+    assert re.search(message, done.err), done.err
+
+
+TWO_EXCHANGES = """
+class Mine(Algorithm):
+    def round(self, plan):
+        x = self.state.params
+        done, first = yield from accumulate_during(Exchange.swap(plan.neighbors, x))
+        local_step(self, plan, done)
+        second = yield Exchange.swap(plan.neighbors, x, phase=1)
+        for j in sorted(second.vectors):
+            x += second.vectors[j].sub_(first.vectors[j])
+        return Update(done, second.lost, len(second.vectors))
+"""
+
+
+async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> None:
+    module.write_text(HEADER + TWO_EXCHANGES)  # noqa: ASYNC240
+    await run_both(peer_config(algorithm="mine:Mine", closing="barrier", max_rounds=3, preset=PATIENT))
 
 
 @pytest.mark.parametrize(
@@ -103,7 +197,8 @@ def test_the_default_algorithm_does_not_silently_ignore_weights(grapevine: Grape
         ("--algorithm shared-batch --topology mine:Path", "", "--topology: shared-batch"),
         ("--topology mine:Periodic", "", "subclass of grapevine.topology.Topology"),
         ("--topology mine:Topology", "", "must implement the classmethod make_edges"),
-        ("--topology mine:Path", "Path.make_edges = lambda n, seed: 1 / 0", "for 4 peers: ZeroDivisionError"),
+        ("--topology mine:Path", "Path.make_edges = classmethod(lambda *_: 1 / 0)", "for 4 peers: ZeroDivisionError"),
+        ("--topology mine:Path", "Path.make_edges = lambda self, n, seed: []", "with @classmethod"),
         *(
             ("--algorithm mine:Bad", f"class Bad(Periodic):\n    {body}", message)
             for body, message in [

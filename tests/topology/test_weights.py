@@ -61,6 +61,7 @@ def test_a_plug_in_may_return_duplicates_and_numpy_values() -> None:
     ("rounds", "message"),
     [
         ([None], "expected a list of edges"),
+        ([[(0, 1), (1, 2)]] * 10_001, "return one period"),
         ([], "disconnected"),
         ([[(0, 1)], [(0, 1)]], "disconnected"),
         ([[(0, 1)], [(1, 3)]], "peers 0 .. 2"),

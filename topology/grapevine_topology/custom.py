@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import islice
 
 from grapevine_topology.graph import Edge, Topology, TopologyError, WeightedEdge, check_mixing, edge_weights, parse_edge
 from grapevine_topology.varying import PeriodicSchedule
+
+#: The longest period of a time-varying topology. Without a limit, an endless generator would exhaust the memory.
+MAX_ROUNDS = 10_000
 
 
 def from_rounds(name: str, num_peers: int, rounds: object) -> Topology | PeriodicSchedule:
@@ -20,7 +24,11 @@ def from_rounds(name: str, num_peers: int, rounds: object) -> Topology | Periodi
     Raises:
         TopologyError: If an edge or a mixing matrix is invalid, or the edges of all rounds together do not connect all peers.
     """
-    graphs = [_parse_round(name, entries) for entries in _as_list(name, rounds, "rounds")]
+    graphs = [_parse_round(name, entries) for entries in islice(_iterable(name, rounds, "rounds"), MAX_ROUNDS + 1)]
+    if len(graphs) > MAX_ROUNDS:
+        raise TopologyError(
+            f"{name}: make_rounds returned more than {MAX_ROUNDS:,} rounds; return one period, which the run repeats"
+        )
     if len(graphs) == 1:
         edges, weights = graphs[0]
         return Topology(name, num_peers, edges, weights=weights)
@@ -30,15 +38,15 @@ def from_rounds(name: str, num_peers: int, rounds: object) -> Topology | Periodi
     return schedule
 
 
-def _as_list(name: str, value: object, content: str) -> list[object]:
+def _iterable(name: str, value: object, content: str) -> Iterable[object]:
     if not isinstance(value, Iterable):
         raise TopologyError(f"{name}: expected a list of {content}, not {value!r}")
-    return list(value)
+    return value
 
 
 def _parse_round(name: str, entries: object) -> tuple[tuple[Edge, ...], tuple[float, ...] | None]:
     """Return the sorted edges without duplicates, and their weights if they have any."""
-    parsed = [parse_edge(name, entry) for entry in _as_list(name, entries, "edges")]
+    parsed = [parse_edge(name, entry) for entry in _iterable(name, entries, "edges")]
     return tuple(sorted({edge for edge, _ in parsed})), edge_weights(name, parsed)
 
 

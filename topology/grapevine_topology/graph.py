@@ -63,6 +63,8 @@ class Topology:
     Example:
         A path with the weight 0.4 on every edge::
 
+            from grapevine.topology import Topology
+
             class Path(Topology):
                 @classmethod
                 def make_edges(cls, num_peers, seed):
@@ -102,7 +104,7 @@ class Topology:
             seed: The value of ``--seed``. Derive all random choices from it.
 
         Returns:
-            A finite sequence of edge lists, which the run repeats. Only their union must be connected.
+            At most 10,000 edge lists, which the run repeats. Only their union must be connected.
 
         Raises:
             TopologyError: If the topology does not exist for this number of peers.

@@ -114,7 +114,12 @@ class Schedule(Protocol):
     Example:
         An algorithm that samples matchings like MATCHA::
 
+            from grapevine.algorithms import GossipAlgorithm, adapt_then_combine
+            from grapevine.topology import MatchaSchedule
+
             class Sampled(GossipAlgorithm):
+                uses_edge_weights = False
+
                 @classmethod
                 def make_schedule(cls, options):
                     return MatchaSchedule(options.topology, budget=0.25, seed=options.seed)

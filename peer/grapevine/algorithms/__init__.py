@@ -1,13 +1,14 @@
 """Base classes and building blocks for your own decentralized training algorithm.
 
 Subclass `GossipAlgorithm`, implement `round`, and select the class with ``--algorithm module:Class``. The same class runs in the simulator
-and on real peers, for tasks and for scripts.
+and on real peers, for tasks and for scripts. The examples assume ``from grapevine.algorithms import *``.
 """
 
 from grapevine.protocols.gossip.algorithm import (
     Algorithm,
     Optimizer,
     PeerState,
+    RoundBroken,
     RoundGenerator,
     ScheduleOptions,
     Update,
@@ -23,7 +24,7 @@ from grapevine.protocols.gossip.gossip_round import (
     local_step,
     mix_with_neighbors,
 )
-from grapevine_topology import RoundPlan
+from grapevine_topology import RoundPlan, Schedule
 
 __all__ = [
     "Accumulate",
@@ -34,8 +35,10 @@ __all__ = [
     "Inbox",
     "Optimizer",
     "PeerState",
+    "RoundBroken",
     "RoundGenerator",
     "RoundPlan",
+    "Schedule",
     "ScheduleOptions",
     "Update",
     "accumulate_during",

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Generator
-from contextlib import closing
-from functools import cache, partial
-from typing import Any, get_args
+from functools import cache
+from typing import Any
 
+from grapevine.assembly.checked_round import CheckedRound
 from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors
 from grapevine.options.methods import METHODS, PlugInOptions
 from grapevine.options.plug_ins import PlugInFailed
@@ -17,15 +16,11 @@ from grapevine.protocols.gossip.algorithm import (
     RoundBroken,
     RoundGenerator,
     ScheduleOptions,
-    Update,
 )
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.effects import Effect
 from grapevine.protocols.gossip.gossip_round import GossipAlgorithm
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine_topology import RoundPlan, Schedule
-
-_EFFECTS = get_args(Effect)
 
 
 def algorithm_class(name: str) -> type[Algorithm]:
@@ -61,7 +56,7 @@ def _load(spec: str) -> type[Algorithm]:
 
         def round(self, plan: RoundPlan) -> RoundGenerator:
             try:
-                return (yield from _checked_round(partial(super().round, plan)))
+                return (yield from CheckedRound(self.state, plan).run(super().round(plan)))
             except RoundBroken:
                 raise
             except Exception as error:
@@ -85,30 +80,3 @@ def _problem_of(plug_in: type[Algorithm]) -> str | None:
     if not plug_in.wire_dtypes or not set(plug_in.wire_dtypes) <= set(GossipAlgorithm.wire_dtypes):
         return f"has wire_dtypes = {plug_in.wire_dtypes!r}; use a tuple with some of {GossipAlgorithm.wire_dtypes}"
     return None
-
-
-def _checked_round(start: Callable[[], object]) -> RoundGenerator:
-    """Run a round of a plug-in. Raise TypeError unless it is a generator that yields effects and returns an `Update`."""
-    generator = start()
-    if not isinstance(generator, Generator):
-        raise TypeError(f"round() must be a generator or return one, but it returned {type(generator).__name__}")
-    answer = None
-    with closing(generator):
-        while True:
-            try:
-                effect = generator.send(answer)
-            except StopIteration as end:
-                result = end.value
-                break
-            if not isinstance(effect, _EFFECTS):
-                raise TypeError(
-                    f"round() must yield effects such as Accumulate(), not {effect!r:.60}; call helpers with `yield from`"
-                )
-            answer = yield effect
-    if not isinstance(result, Update):
-        raise TypeError(
-            f"round() must return an Update, not {type(result).__name__}; call helpers with `return (yield from ...)`"
-        )
-    if answer is None:
-        raise TypeError("round() must compute gradients; yield Accumulate()")
-    return result

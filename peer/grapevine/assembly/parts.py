@@ -64,7 +64,7 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--in-flight: this option has no effect with {name}, which has no rounds; {other}"
     if config.task == TIMING and name == "relay":
         yield f"--task: {TIMING} has no model, and relay needs one; choose another --algorithm, for instance dpsgd"
-    if is_plug_in(name):
+    if name not in ALGORITHMS:
         yield from _plug_in_conflicts(config, kind)
     if _is_time_varying(config) and not kind.supports_varying_topology:
         others = joined((other for other, kind in ALGORITHMS.items() if kind.supports_varying_topology), "or")
@@ -115,28 +115,42 @@ def _consensus_step(config: Config) -> float | None:
     return config.method.consensus_step if isinstance(config.method, MixingOptions) else None
 
 
+def make_topology(config: Config) -> tuple[Topology, Schedule | None]:
+    """Return the graph of --topology, and its schedule if it is time-varying. Raise TopologyError or ConfigError."""
+    graph = config.options_of("topology")
+    if config.topology in VARYING:
+        varying = build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
+        return varying.control_graph(0), varying
+    if is_plug_in(config.topology):
+        loaded = load_topology(config.topology, config.peers, config.seed)
+        return (loaded, None) if isinstance(loaded, Topology) else (loaded.control_graph(0), loaded)
+    return build(config.topology, config.peers, seed=config.seed, **graph), None
+
+
+def has_unused_weights(config: Config) -> bool:
+    """Return whether the topology has edge weights that the algorithm can't use. Raise TopologyError or ConfigError."""
+    if config.topology in TOPOLOGIES or algorithm_class(config.algorithm).uses_edge_weights:
+        return False
+    topology, _ = make_topology(config)
+    return topology.weights is not None
+
+
+def check_edge_weights(config: Config) -> None:
+    """Raise ConfigError if the algorithm would ignore the edge weights of the topology."""
+    if has_unused_weights(config):
+        others = joined((name for name, kind in ALGORITHMS.items() if kind.uses_edge_weights), "or")
+        raise ConfigError(
+            f"--topology: the algorithm {config.algorithm} can't use the edge weights of {config.topology}; remove them, or use {others}"
+        )
+
+
 def make_schedule(config: Config) -> Schedule:
     """Return the schedule: which peers exchange in which round. Raise TopologyError or ConfigError."""
     check_method(config)
-    graph = config.options_of("topology")
-    varying: Schedule | None = None
-    if config.topology in VARYING:
-        varying = build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
-        topology = varying.control_graph(0)
-    elif is_plug_in(config.topology):
-        loaded = load_topology(config.topology, config.peers, config.seed)
-        if isinstance(loaded, Topology):
-            topology = loaded
-        else:
-            varying = loaded
-            topology = loaded.control_graph(0)
-    else:
-        topology = build(config.topology, config.peers, seed=config.seed, **graph)
-    if topology.weights is not None and config.algorithm == "relay" and "algorithm" not in config.model_fields_set:
-        raise ConfigError(
-            f"--topology: the default algorithm, relay, ignores the edge weights in {config.topology}; add --algorithm dpsgd"
-        )
+    check_edge_weights(config)
+    topology, varying = make_topology(config)
     if isinstance(config.method, RandomGraphs) and (every := config.method.random_graph_every):
+        graph = config.options_of("topology")
         varying = RandomGraphSchedule(topology.name, config.peers, every=every, seed=config.seed, **graph)
     return algorithm_class(config.algorithm).make_schedule(
         ScheduleOptions(topology, config.seed, config.method, varying)

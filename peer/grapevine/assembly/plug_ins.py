@@ -80,5 +80,8 @@ def load_class(option: str, spec: str, base: type, public_module: str) -> Any:
 def load_topology(spec: str, num_peers: int, seed: int) -> Topology | PeriodicSchedule:
     """Return the graph of a plug-in topology, or its schedule if it is time-varying. Raise ConfigError or TopologyError."""
     plug_in = load_class("--topology", spec, Topology, "grapevine.topology")
+    for method in ("make_edges", "make_rounds"):
+        if inspect.isfunction(inspect.getattr_static(plug_in, method)):
+            raise ConfigError(f"--topology: {spec} must define {method}(cls, num_peers, seed) with @classmethod")
     with reporting_errors("--topology", spec, f"for {num_peers} peers"):
         return from_rounds(spec, num_peers, plug_in.make_rounds(num_peers, seed))

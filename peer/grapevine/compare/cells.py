@@ -12,6 +12,9 @@ from typing import Any
 from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.system.output import write_whole
 
+#: The subfolder of a comparison with the graphs for algorithms that can't use edge weights.
+UNWEIGHTED = "without-edge-weights"
+
 
 def short_name(algorithm: str) -> str:
     """Return the name of an algorithm in tables and plots. A plug-in appears under its class name."""

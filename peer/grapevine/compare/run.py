@@ -17,8 +17,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from grapevine.assembly.parts import check_method, make_scenario, make_stragglers, make_wire
-from grapevine.compare.cells import Cell, CellResult, load, save
+from grapevine.assembly.algorithm_class import algorithm_class
+from grapevine.assembly.parts import (
+    check_edge_weights,
+    check_method,
+    has_unused_weights,
+    make_scenario,
+    make_stragglers,
+    make_topology,
+    make_wire,
+)
+from grapevine.compare.cells import UNWEIGHTED, Cell, CellResult, load, save
 from grapevine.compare.theory import theory
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
@@ -29,6 +38,7 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system import own_process
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine_topology import TopologyError
 
 #: Options that the comparison itself sets for each run, so it ignores the values of the user.
 _SET_HERE = {"report", "save", "peer", "listen", "addresses", "log_format"}
@@ -45,14 +55,33 @@ def config_of(cell: Cell, base: Config) -> Config:
 
 def check_cells(cells: Sequence[Cell], base: Config) -> None:
     """Raise ConfigError if a run of the comparison has invalid options, or if an option has no effect in any run."""
-    for cell in cells:
-        config = config_of(cell, base)
-        check_method(config)
-        make_wire(config)
+    configs = [config_of(cell, base) for cell in cells]
+    try:
+        for config in configs:
+            check_method(config)
+            make_wire(config)
+        if not any(algorithm_class(config.algorithm).uses_edge_weights for config in configs):
+            for config in configs:
+                check_edge_weights(config)
+        for config in configs:
+            make_topology(config)
+    except TopologyError as error:
+        raise ConfigError(str(error)) from None
     misplaced = [validated(_values(cell, base)).misplaced() for cell in cells]
     for name, sentence in misplaced[0].items():
         if all(name in others for others in misplaced):
             raise ConfigError(sentence)
+
+
+def _without_unused_weights(config: Config, folder: Path) -> Config:
+    """Give an algorithm that can't use edge weights the same graph without them, as a file in the folder of the comparison."""
+    if not has_unused_weights(config):
+        return config
+    topology, _ = make_topology(config)
+    path = folder / UNWEIGHTED / f"graph-{topology.digest()}.json"
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps(topology.matchings or topology.edges))
+    return config.model_copy(update={"topology": str(path)})
 
 
 def _values(cell: Cell, base: Config) -> dict[str, Any]:
@@ -144,9 +173,9 @@ def run_cells(
         if (kept := load(cell, folder)) is not None:
             results[cell] = kept
             on_result(kept)
-    missing = [cell for cell in cells if cell not in results]
+    missing = {cell: _without_unused_weights(config_of(cell, base), folder) for cell in cells if cell not in results}
     # Real runs would slow each other down, so they run one after the other.
-    real = ((cell, run_processes(config_of(cell, base), partial(on_log, cell))) for cell in missing)
+    real = ((cell, run_processes(config, partial(on_log, cell))) for cell, config in missing.items())
     reports = _virtual(missing, base) if simulated else real
     # If a signal interrupts this loop, the traceback still refers to the generator `reports`, so Python does not close it. Close it
     # explicitly, which ends its processes.
@@ -159,7 +188,7 @@ def run_cells(
     return [results[cell] for cell in cells]
 
 
-def _virtual(cells: Sequence[Cell], base: Config) -> Generator[tuple[Cell, dict[str, Any]], None, None]:
+def _virtual(cells: Mapping[Cell, Config], base: Config) -> Generator[tuple[Cell, dict[str, Any]], None, None]:
     """Simulate as many runs at the same time as there are processors, and yield their reports. Virtual time does not depend on the load."""
     if not cells:
         return
@@ -167,7 +196,7 @@ def _virtual(cells: Sequence[Cell], base: Config) -> Generator[tuple[Cell, dict[
     ignore_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
     pool = ProcessPoolExecutor(min(os.cpu_count() or 1, len(cells)), context(base), initializer=ignore_interrupts)
     try:
-        running = {pool.submit(simulate, config_of(cell, base)): cell for cell in cells}
+        running = {pool.submit(simulate, config): cell for cell, config in cells.items()}
         for finished in as_completed(running):
             yield running[finished], finished.result()
     except BrokenProcessPool:

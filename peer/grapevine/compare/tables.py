@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.compare.cells import CellResult, method_label
+from grapevine.compare.cells import UNWEIGHTED, CellResult, method_label, short_name
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.logs import plain
 
@@ -308,6 +308,14 @@ def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list
             f"--max-rounds {limits.pop()} is not the same amount of work for all algorithms. With {', '.join(updates)}, a round is one "
             "gradient of one peer, with the others one gradient of each peer. Compare the loss over samples or over time."
         )
+    unweighted = {
+        short_name(result.cell.algorithm)
+        for result in results
+        if Path(result.report["config"].get("topology", "")).parent.name == UNWEIGHTED
+    }
+    sentences += [
+        f"{name} can't use edge weights, so it ran on the same graph without them." for name in sorted(unweighted)
+    ]
     sentences += [
         f"{entry.label} in scenario {entry.scenario}: {entry.wasted_fraction:.1%} of all gradients were dropped. The data of a "
         f"peer has {entry.least_share:.2f} to {entry.sample_skew:.2f} times the weight of an equal share."

@@ -44,7 +44,7 @@ from grapevine.options.methods import (
     PlugInOptions,
     SharedBatchOptions,
 )
-from grapevine.options.plug_ins import is_plug_in
+from grapevine.options.plug_ins import is_class_spec, is_plug_in
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import VARYING
@@ -309,7 +309,7 @@ class Config(BaseModel):
     def _algorithm(cls, value: str) -> str:
         if value == "al-matcha":
             raise ValueError("al-matcha was removed; use al-dsgd, which follows the same leaders on the whole graph")
-        if value not in METHODS and not is_plug_in(value):
+        if value not in METHODS and not is_class_spec(value):
             raise PydanticCustomError("literal_error", "no such algorithm")
         return value
 

@@ -6,6 +6,7 @@ imports plug-ins, when it builds the parts of a local run.
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Mapping
 from typing import Final
@@ -20,7 +21,12 @@ class PlugInFailed(Fatal):
 
 
 def is_plug_in(value: object) -> bool:
-    """Return whether a value of --algorithm or --topology names a class, rather than a built-in choice or a topology file."""
+    """Return whether an option names a class. An existing file takes precedence, because a topology file may be called `ring:v2`."""
+    return is_class_spec(value) and not os.path.isfile(str(value))
+
+
+def is_class_spec(value: object) -> bool:
+    """Return whether a value has the form `module:Class`."""
     if not isinstance(value, str) or ":" not in value or value.endswith(".json"):
         return False
     return "/" not in value or ".py:" in value  # the loader explains that it needs a module, not a path
@@ -41,9 +47,10 @@ def check_named_locally(remote: Mapping[str, object], local: Mapping[str, object
         theirs, ours = remote.get(name), local.get(name)
         if theirs == ours:
             continue
-        if is_plug_in(theirs):
+        names_code = is_plug_in if name == "topology" else is_class_spec
+        if names_code(theirs):
             missing += [f"--{name}", str(theirs)]
-        elif is_plug_in(ours):
+        elif names_code(ours):
             raise ConfigError(
                 f"--{name}: the run uses {theirs or 'the default'}, not {ours}; use the same {name} on all hosts"
             )

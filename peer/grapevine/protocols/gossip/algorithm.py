@@ -145,7 +145,13 @@ class ScheduleOptions:
 
 
 class RoundBroken(Exception):
-    """The round can't be completed, because a peer was lost. needs: describes the necessary peers in the error message."""
+    """Raised by an algorithm that can't complete a round without a lost peer.
+
+    Args:
+        peer: The id of the lost peer.
+        reason: Why it was lost, from `Inbox.lost`.
+        needs: The peers that the algorithm requires, for the error message.
+    """
 
     def __init__(self, peer: int, reason: str, needs: str = "every peer") -> None:
         super().__init__(f"peer {peer} was lost in the middle of a round ({reason})")
@@ -154,7 +160,7 @@ class RoundBroken(Exception):
         self.needs = needs
 
     def sentence(self, algorithm: str) -> str:
-        """Return the error message that ends the run. It also says what the user can do. algorithm: its name."""
+        """Return the error message that ends a run of the named algorithm, with a suggested fix."""
         return f"{self}; {remedy(algorithm, self.needs)}"
 
 
@@ -186,7 +192,9 @@ class Algorithm(ABC):
                     return Update(done, inbox.lost, len(inbox.vectors))
     """
 
+    #: The value of --algorithm. Grapevine sets it for a plug-in.
     name: ClassVar[str]
+    #: Which message losses the algorithm tolerates. By default, an exchange counts on both ends of an edge or on neither.
     delivery: ClassVar[Delivery] = Delivery.EDGE_ATOMIC
     #: Whether a peer sends only after `Accumulate` ended. Its neighbours then infer from the vector that it closed the round.
     sends_after_close: ClassVar[bool] = False
@@ -218,6 +226,9 @@ class Algorithm(ABC):
 
     #: Whether the algorithm converges on a topology whose edges change from round to round (topology/grapevine_topology/varying.py).
     supports_varying_topology: ClassVar[bool] = False
+
+    #: Whether the algorithm mixes with the edge weights of the topology. If False, Grapevine rejects a weighted topology.
+    uses_edge_weights: ClassVar[bool] = True
 
     #: Whether the algorithm needs raw gradients and plain SGD steps. This rules out scripts, local steps and other optimizers.
     plain_sgd: ClassVar[bool] = False

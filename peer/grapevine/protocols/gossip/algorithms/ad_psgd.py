@@ -55,6 +55,7 @@ UNAVAILABLE = ("suspect", "left", "link_down")
 
 class ADPSGD(Algorithm):
     name = "ad-psgd"
+    uses_edge_weights = False
     sends_after_close = False
     has_rounds = False
     moves_while_computing = True

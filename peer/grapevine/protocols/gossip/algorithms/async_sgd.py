@@ -114,6 +114,7 @@ class _SentGradients:
 class AsyncSGD(ParameterServerAlgorithm):
     options: methods.AsyncSGDOptions
     name = "async-sgd"
+    uses_edge_weights = False
     sends_after_close = False
     has_rounds = False
 

@@ -22,6 +22,7 @@ from grapevine.protocols.gossip.ring import OuterAlgorithm
 
 class DiLoCo(OuterAlgorithm):
     name = "diloco"
+    uses_edge_weights = False
 
     def outer_step(self, x: Tensor, total: Tensor, scale: float, clock: int) -> None:
         momentum = self.options.outer_momentum

@@ -21,6 +21,7 @@ from grapevine_topology import MatchaSchedule, RoundPlan, Schedule
 
 class Matcha(GossipAlgorithm):
     name = "matcha"
+    uses_edge_weights = False
     sends_after_close = False
 
     @classmethod

@@ -54,6 +54,7 @@ from grapevine_topology import RandomPairsSchedule, RoundPlan, Schedule, Topolog
 class NoLoCo(Algorithm):
     options: methods.NoLoCoOptions
     name = "noloco"
+    uses_edge_weights = False
     sends_after_close = False
     steps_locally = True
     saved_attributes = ("_delta",)

@@ -34,6 +34,7 @@ MAX_WAITING_MESSAGES: Final = 64
 
 class RelaySGD(Algorithm):
     name = "relay"
+    uses_edge_weights = False
     sends_after_close = False
     has_rounds = False
     saved_attributes = ("origins",)

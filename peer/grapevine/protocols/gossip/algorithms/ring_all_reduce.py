@@ -19,6 +19,7 @@ from grapevine_topology import RoundPlan
 
 class RingAllReduce(RingAlgorithm):
     name = "ring-all-reduce"
+    uses_edge_weights = False
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done: Accumulated = yield Accumulate()

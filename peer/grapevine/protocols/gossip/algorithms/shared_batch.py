@@ -21,6 +21,7 @@ class SharedBatch(Algorithm):
     position: how many samples all batches so far had, including those that were dropped. Every peer has the same number."""
 
     name = "shared-batch"
+    uses_edge_weights = False
     delivery = Delivery.EVERY_MESSAGE
     sends_after_close = False
     sums_gradients = True

@@ -25,6 +25,7 @@ from grapevine.protocols.gossip.ring import OuterAlgorithm
 
 class SlowMo(OuterAlgorithm):
     name = "slowmo"
+    uses_edge_weights = False
     saved_attributes = (*OuterAlgorithm.saved_attributes, "_last_rate")
 
     def __init__(self, state: PeerState) -> None:

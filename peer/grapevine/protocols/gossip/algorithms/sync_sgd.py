@@ -61,6 +61,7 @@ NO_WORK = Accumulated(zeros(0), 0, 0, 0.0, (), str(CloseReason.MISSED))
 class SyncSGD(ParameterServerAlgorithm):
     options: methods.SyncSGDOptions
     name = "sync-sgd"
+    uses_edge_weights = False
     sends_after_close = True
     sums_gradients = True
 
