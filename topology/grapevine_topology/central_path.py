@@ -10,7 +10,7 @@ of
     -tau t - log det(S + J) - sum_j log p_j - sum_j log(1 - p_j)
 
 Each of these functions is strictly convex and self-concordant. So Newton's method finds the only minimum almost to machine precision, on
-any machine. At this minimum, t is at most (n - 1 + 2M) / tau below the optimum.
+any host. At this minimum, t is at most (n - 1 + 2M) / tau below the optimum.
 
 p is defined as the minimum for the last tau. So p is unique even if the optimum is not. Matchings that are equivalent in the graph get
 equal probabilities. p lies in the middle of the set of optimal points, and not at a corner, as the result of an LP solver does.

@@ -29,7 +29,7 @@ def describe(topology: Topology, budget: float) -> dict[str, Any]:
 
 def describe_varying(schedule: VaryingSchedule, rounds: int) -> dict[str, Any]:
     """Return the properties of a topology whose edges change, as JSON values. num_edges and max_degree refer to the edges of all rounds
-    together. `rounds` has so many rounds, each as a list of edges [i, j, weight]."""
+    together. `rounds` has the requested number of rounds, each as a list of edges [i, j, weight]."""
     union = schedule.control_graph(0)
     plans = [[schedule.plan(k, i) for i in range(schedule.num_peers)] for k in range(rounds)]
     return {

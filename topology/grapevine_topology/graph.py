@@ -36,7 +36,7 @@ TOLERANCE: Final = 1e-9
 
 
 class TopologyError(ValueError):
-    """A topology or a schedule is invalid. The message is one sentence: what is wrong, and what the user must change."""
+    """A topology or a schedule is invalid. The message says what is wrong and how to fix it."""
 
 
 def check_num_peers(name: str, num_peers: int) -> None:
@@ -357,7 +357,7 @@ def _pair_open_ends(num_peers: int, degree: int, draw: Random) -> set[Edge] | No
             else:
                 edges.add(edge)
         if len(conflicting) == len(open_ends) and edges.issuperset(itertools.combinations(sorted(set(conflicting)), 2)):
-            return None  # no further edge is possible
+            return None  # no other edge is possible
         open_ends = conflicting
     return edges
 

@@ -28,7 +28,7 @@ from grapevine_topology.matching import decompose
 class MatchaPlan:
     """The solution of MATCHA for one graph and one budget.
 
-    communication_budget: the part of the matchings that may be active in a round, on average.
+    communication_budget: the fraction of the matchings that may be active in a round, on average.
     lambda2: the second smallest eigenvalue of the expected Laplacian, sum_j p_j L_j.
     alpha: the weight of a neighbour's vector in the average.
     rho: the factor by which a round shrinks the expected squared distance of the peers' vectors from their mean."""
@@ -51,7 +51,7 @@ MAX_PEERS = 10_000
 
 
 def reuse_solutions(solutions: Solutions) -> None:
-    """Store solutions that another process of this machine has computed, so that `solve` does not compute them again."""
+    """Store solutions that another process on this host computed, so that `solve` does not compute them again."""
     _learned.update(solutions)
 
 
@@ -93,11 +93,11 @@ def _check_budget(budget: float) -> None:
 
 
 def _rounded(p: Vector, budget: float) -> Vector:
-    """Round probabilities p [M] to multiples of 1e-6, so that they are the same on all machines. For a budget below 0.1, the unit is
+    """Round probabilities p [M] to multiples of 1e-6, so that they are the same on all hosts. For a budget below 0.1, the unit is
     smaller: by a factor of ten for each power of ten.
 
     If the rounded sum exceeds the budget, the last probabilities are reduced by one unit each until it does not. The function chooses them
-    by index and not by size, because two equal probabilities can differ in their 16th digit, in another way on each machine.
+    by index and not by size, because two equal probabilities can differ in their 16th digit, in another way on each host.
     """
     units_per_one = 10 ** min(15, 6 + max(0, math.ceil(-math.log10(budget)) - 1))
     units = [round(float(x) * units_per_one) for x in p]
@@ -146,7 +146,7 @@ def _slope(alpha: float, rest: Matrix, mean: Matrix, second: Matrix) -> float:
 
 
 def periodic_rho(topology: Topology, budget: float) -> float:
-    """Return rho for a simpler method, to compare MATCHA with it: all edges are active in the part `budget` of the rounds, and none in the
+    """Return rho for a periodic baseline of MATCHA: all edges are active in a fraction `budget` of the rounds, and none in the
     others."""
     _check_budget(budget)
     eigenvalues = np.linalg.eigvalsh(topology.laplacian())

@@ -1,4 +1,4 @@
-"""Divides the edges of a graph into matchings. A matching is a set of edges that have no peer in common, so all of them can be used at the
+"""Decomposes a graph into matchings. A matching is a set of edges that have no peer in common, so all of them can be used at the
 same time.
 
 The algorithm gives each edge a colour, so that the edges of a peer have different colours. Each colour is then one matching. The algorithm
@@ -14,12 +14,12 @@ from grapevine_topology.graph import Edge, Matching, Topology
 
 
 def decompose(topology: Topology) -> tuple[Matching, ...]:
-    """Return the matchings of the user's file. If there are none, divide the edges of the graph into matchings."""
+    """Return the matchings of the user's file. If there are none, decompose the graph into matchings."""
     return topology.matchings if topology.matchings is not None else misra_gries(topology)
 
 
 def misra_gries(topology: Topology) -> tuple[Matching, ...]:
-    """Divide the edges of a graph into few matchings, and return them, the largest first. The result depends only on the graph.
+    """Decompose a graph into few matchings, and return them, the largest first. The result depends only on the graph.
 
     The function first tries to use only max degree colours, with two orders of the edges. This works for every bipartite graph (König
     1916), for every complete graph with an even number of peers, and for most others."""
@@ -77,7 +77,7 @@ class _Coloring:
         self._set_color(u, fan[end], d)
 
     def add_by_swap(self, u: int, v: int) -> bool:
-        """Try to give the edge (u, v) one of the present colours, and return whether this was possible. Other edges may swap their colours
+        """Try to give the edge (u, v) one of the current colours, and return whether this was possible. Other edges may swap their colours
         for this.
 
         c is a colour that no edge of u has, and d a colour that no edge of v has. The method swaps c and d along the path from u whose

@@ -211,7 +211,7 @@ class RingSchedule(FixedSchedule):
 @dataclass(frozen=True)
 class RandomGraphSchedule:
     """A schedule that connects the peers by a new random graph every `every` rounds, with Metropolis weights. Peers open the connections of
-    the next graph while they still use the present one."""
+    the next graph while they still use the current one."""
 
     name: str
     num_peers: int

@@ -1,4 +1,4 @@
-"""Build the parts of a run from its config: schedule, algorithm, optimizer, emulated devices and so on.
+"""Build the components of a run from its config: schedule, algorithm, optimizer, emulated devices and so on.
 
 Real and simulated peers call the same functions, so both refuse the same invalid options.
 """
@@ -42,7 +42,7 @@ from grapevine_topology import (
     build_varying,
 )
 
-#: The errors that invalid options, topologies, tasks or data sets raise. The message of each is one sentence for the user.
+#: The errors that invalid options, topologies, tasks or data sets raise. Their messages are written for the user.
 BAD_INPUT = (ConfigError, TopologyError, TaskError, PartitionError, StragglerError)
 
 
@@ -224,7 +224,7 @@ def make_policy(config: Config, peer: int) -> ClosingPolicy:
 
 
 def make_scenario(config: Config) -> Scenario:
-    """Return the emulated speed of machines and network, and the emulated failures. Raise ConfigError."""
+    """Return the emulated speeds of the peers and the network, and the emulated failures. Raise ConfigError."""
     scenario = load_scenario(config.scenario, config.peers)
     for spec in scenario.straggler:
         try:
@@ -248,7 +248,7 @@ def make_stragglers(config: Config, scenario: Scenario) -> list[Slowness]:
 
 
 def nominal_chunk_seconds(config: Config, scenario: Scenario) -> float:
-    """Return how many seconds an emulated machine of normal speed needs for a chunk. 0: the run does not emulate this."""
+    """Return how many seconds an emulated peer of normal speed needs for a micro-batch. 0: the run does not emulate this."""
     return config.chunk_seconds or scenario.chunk_seconds or 0.0
 
 
@@ -262,9 +262,14 @@ def make_algorithm(
 ) -> Algorithm:
     """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
 
-    params [d]: the initial parameters, which are equal on all peers; the algorithm updates them in place. optimizer: applies gradients to
-    them. num_elements: the size of the simulated model if `params` is empty, as with the task `timing`. num_params: for a script, as in
-    `PeerState`."""
+    Args:
+        config: The options of the run.
+        peer: The id of the peer.
+        params: The initial parameters [d], which are equal on all peers. The algorithm updates them in place.
+        optimizer: Applies gradients to `params`.
+        num_elements: The size of the simulated model if `params` is empty, as with the task `timing`.
+        num_params: For a script, how many elements of `params` are parameters rather than buffers.
+    """
     state = PeerState(
         peer=peer,
         num_peers=config.peers,
@@ -290,9 +295,9 @@ def make_algorithm(
 
 
 def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[DataShare]:
-    """Return the part of the training data of each peer. Raise PartitionError.
+    """Return each peer's shard of the training data. Raise PartitionError.
 
-    A parameter server never reads its part. If all peers share their batches and their data are alike, each gets the whole data set."""
+    A parameter server never reads its shard. With shared-batch and IID data, each peer gets the whole data set."""
     if _has_common_order(config):
         whole = partition_dataset(task, data, 1, config.partition, seed=config.seed)
         if not isinstance(whole[0], EveryNth) and len(whole[0]) < config.peers:
@@ -320,8 +325,13 @@ def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> Sampl
 
 
 def make_accumulator(config: Config, start: Tensor, optimizer: Callable[[Tensor], Optimizer]) -> Accumulator:
-    """Return the object that adds up the gradients of a peer in a round. start [d]: the initial parameters. optimizer: returns a new
-    optimizer for a vector [d]. The peer needs it for several steps in a round."""
+    """Return the object that accumulates a peer's gradients during a round.
+
+    Args:
+        config: The options of the run.
+        start: The initial parameters [d].
+        optimizer: Builds an optimizer for a vector [d]. It is needed for local steps.
+    """
     local = None
     if steps_locally(config):
         y = start.clone()

@@ -58,7 +58,7 @@ class CellResult:
 
 
 def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequence[str], seeds: int) -> list[Cell]:
-    """Return all runs in their order. All methods of a scenario and seed run one after the other, so a machine that becomes slower affects
+    """Return all runs in their order. All methods of a scenario and seed run one after the other, so a host that becomes slower affects
     them equally. Algorithms without common rounds have no closing policy."""
     return [
         Cell(scenario, algorithm, closing, seed)

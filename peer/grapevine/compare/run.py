@@ -1,4 +1,4 @@
-"""Carry out the runs of a comparison: one after the other as real processes, or several at the same time in virtual time."""
+"""Execute the runs of a comparison: one after the other as real processes, or several at the same time in virtual time."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def run_cells(
     on_result: Callable[[CellResult], None],
     on_log: Callable[[Cell, Mapping[str, Any]], None] = lambda cell, entry: None,
 ) -> list[CellResult]:
-    """Carry out the runs whose results are not in the folder yet, and write each result to it at once. Return the results of all runs, in
+    """Execute the runs whose results are not in the folder yet, and write each result to it at once. Return the results of all runs, in
     the order of `cells`. Raise Fatal if a run fails before training.
 
     on_result: called with each result, first with those that were already in the folder. on_log: called with each log entry of real

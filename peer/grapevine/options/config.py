@@ -68,7 +68,7 @@ DAEMON_OPTIONS = (
     *("start_timeout", "min_peers", "secret_file", "certificates", "log_level", "log_format", "tracing", "save"),
     *("checkpoint", "checkpoint_every", "resume"),
 )
-#: Options that may differ from machine to machine. `grapevine join` gets all other options from the cluster.
+#: Options that may differ between hosts. `grapevine join` gets all other options from the cluster.
 MACHINE_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
 
 
@@ -448,7 +448,7 @@ class Config(BaseModel):
     @property
     def round_chunks(self) -> int:
         """The number of chunks that a peer computes in a full round: the chunks of a batch times the local steps. If all peers share their
-        batches, each computes its part at once."""
+        batches, each computes its shard in one pass."""
         return 1 if self.method.shares_batches else self.local_steps * self.chunks
 
 
@@ -525,7 +525,7 @@ def flag(name: str) -> str:
 
 
 def validated(values: Mapping[str, object]) -> Config:
-    """Return the config with these values. Raise ConfigError, with one sentence for the first error."""
+    """Return the config with these values. Raise ConfigError, which describes the first error."""
     try:
         return Config.model_validate(values)
     except ValidationError as error:
@@ -565,7 +565,7 @@ def is_alike(name: str) -> bool:
 
 
 def options_of_run(given: Mapping[str, object]) -> dict[str, object]:
-    """Return only the options that are the same for the whole run, without options of one machine, such as --listen."""
+    """Return only the options that are the same for the whole run, without host-specific options, such as --listen."""
     return {name: value for name, value in given.items() if name not in MACHINE_OPTIONS}
 
 

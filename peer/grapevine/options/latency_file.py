@@ -58,8 +58,8 @@ def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArr
         raise ConfigError(f"{path}, line {line}: {len(rows)} rows of latencies for {num_peers} peers")
     unit = unit or _unit(names)
     if unit is None and matrix.max() > LONGEST:
-        cure = 'if the latencies are in milliseconds, write matrix_unit = "ms" below [network], or else "s"'
-        warn_once(f"{path}: a message takes up to {matrix.max():g} s; {cure}")
+        fix = 'if the latencies are in milliseconds, write matrix_unit = "ms" below [network], or else "s"'
+        warn_once(f"{path}: a message takes up to {matrix.max():g} s; {fix}")
     return matrix * UNITS[unit or "s"]
 
 

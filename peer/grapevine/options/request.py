@@ -23,14 +23,21 @@ MIXING_GRADIENTS: Final = ("dpsgd", "matcha")
 
 
 class ClusterRequest(NamedTuple):
-    """The cluster that scripts want to join, as in `grapevine.join`.
+    """The settings with which scripts join a cluster, from `grapevine run` or `grapevine.join`.
 
-    options: the values of `Config`, with the defaults for scripts, but without the place of a peer (listen, addresses, peer). num_loops:
-    how many scripts one daemon connects. seed: that of the cluster, if it is a new one; its scripts then start before their daemon.
-    short_seconds: as in `Rules`. words, run_seed: with checkpoints of shared-batch, the script and its arguments, and the seed if this
-    machine begins the run. run, script: the value of `--run`, and the path or module after which a run without it is named.
-    seed_file: where a site that can restart has its secret seed. reloads: the loaders whose batches a fast-forward has
-    failed to skip, each with the reason. With `--split loader`, any entry forbids a late peer to skip steps."""
+    Attributes:
+        options: The values of `Config` with the defaults for scripts, except `listen`, `addresses` and `peer`.
+        num_loops: The number of scripts that one daemon connects.
+        seed: The seed of a new cluster, whose scripts then start before their daemon.
+        short_seconds: With loader sharding, secondary processes go idle if an unsharded step is shorter than this.
+        reloads: The loaders whose batches a fast-forward failed to skip, with the reasons. With `--split loader`, any entry prevents a
+            late peer from skipping steps.
+        words: The script and its arguments, for checkpoints of shared-batch.
+        run_seed: The seed for these checkpoints, if this host starts the run.
+        run: The value of `--run`.
+        script: The path or module of the script, which names the run if `--run` is not set.
+        seed_file: The file in which a site that can restart stores its secret seed.
+    """
 
     addresses: list[str]
     options: Mapping[str, Any] = {}

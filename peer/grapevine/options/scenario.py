@@ -4,16 +4,16 @@ A scenario is a TOML file. The commands `up`, `simulate` and `compare` take the 
 
     description = "..."
     straggler = ["0=4x"]            # slow peers, written as for --straggler, which can add others
-    chunk_seconds = "10ms"          # how long a machine of normal speed needs for a chunk; --chunk-seconds has precedence
+    chunk_seconds = "10ms"          # how long a peer of normal speed needs for a chunk; --chunk-seconds has precedence
 
     [network]
-    latency = "40ms"                # how long a message travels between any two peers, one way
+    latency = "40ms"                # one-way latency between any two peers
     jitter = "2ms"                  # random delay of each message in addition; this is the mean of its exponential distribution
     bandwidth = "100Mbit/s"         # how fast a peer can send; all its messages share this
     loss = 0.001                    # share of lost packets; grapevine/sim/network.py computes how this delays TCP
     matrix = "latency.csv"          # table with the latencies from peer i (row) to peer j (column), instead of one latency for all
     matrix_unit = "ms"              # unit of the numbers in this table: us, ms or s (default: s)
-    cores = 2                       # all peers run on one machine with this number of cores
+    cores = 2                       # all peers run on one host with this number of cores
     message_seconds = "0.8ms"       # processor time of one core for each vector that is sent
 
     [[crash]]                       # the process of a peer is killed
@@ -25,7 +25,7 @@ A scenario is a TOML file. The commands `up`, `simulate` and `compare` take the 
     at = "20s"
     until = "40s"
 
-Invalid files raise ConfigError: one sentence with the file and the line.
+Invalid files raise ConfigError, whose message names the file and the line.
 """
 
 from __future__ import annotations

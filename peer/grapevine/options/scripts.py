@@ -76,17 +76,17 @@ _REASONS: Final = {
         "backup_workers",
     ): "the steps of a script can't be dropped, but with --closing first no peer waits for a slow one",
 }
-#: These algorithms average all present peers, so a run can have empty slots.
+#: These algorithms average all connected peers, so a run can have empty slots.
 OPEN_SIZE: Final = ("ring-all-reduce", "slowmo", "diloco")
 #: What --local-steps means without other options of rounds. DiLoCo's own momentum is made for hundreds of steps, and unstable with a few.
 LOCAL_STEPS: Final = {"algorithm": "diloco", "outer_lr": 1.0, "outer_momentum": 0.5, "closing": "deadline"}
-#: The default of --start-timeout, and that of a run that needs certain machines: all sites, or --min-peers for a graph.
+#: The default of --start-timeout, and that of a run that needs specific peers: all sites, or --min-peers for a graph.
 START_SECONDS, PATIENT_SECONDS = 120.0, 600.0
 _NO_TASK: Final = {"task": SCRIPT, "batch_size": 1, "chunks": 1}
 
 
 def has_open_size(algorithm: str, partition: object) -> bool:
-    """Return whether a gossip run of scripts can begin with any number of machines. No site with its own data should begin alone."""
+    """Return whether a gossip run of scripts can begin with any number of peers. No site with its own data should begin alone."""
     return algorithm in OPEN_SIZE and partition != "own"
 
 
@@ -118,7 +118,7 @@ class ScriptOptions:
     ) -> ClusterRequest:
         """Return the request for a cluster. Raise ConfigError.
 
-        total: the number of all processes, if a launcher knows it. is_open: whether other machines can join."""
+        total: the number of all processes, if a launcher knows it. is_open: whether other hosts can join."""
         given = self.given
         is_local = all(is_loopback(address.rpartition(":")[0]) for address in addresses)
         options = {**_NO_TASK, "preset": "local" if is_local else "lan", **self.implied, **_of_config(given)}
@@ -238,7 +238,7 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     if "algorithm" in given:
         implied = {"algorithm": given["algorithm"]}
     elif has_own_data and not given.keys() & {"topology", "random_graph_every", "consensus_step"}:
-        implied = {"algorithm": "ring-all-reduce"}  # it is closest to one machine if the data differ
+        implied = {"algorithm": "ring-all-reduce"}  # it is closest to one machine on non-IID data
     elif "topology" in given or default_algorithm(without_steps) != SHARED_BATCH:
         implied = {"algorithm": "dpsgd"}
     else:
@@ -307,12 +307,12 @@ def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]
 
 
 def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator[str]:
-    cure = "leave it out, or choose a gossip algorithm, for instance --algorithm dpsgd"
+    fix = "leave it out, or choose a gossip algorithm, for instance --algorithm dpsgd"
     for name in given:
         if name in OF_GOSSIP and name not in (*unchanged, *CHOICE_OPTIONS):
-            yield f"{flag(name)}: this option has no effect on a script with shared-batch; {cure}"
+            yield f"{flag(name)}: this option has no effect on a script with shared-batch; {fix}"
     if given.get("partition") == "own":
-        yield f"--partition: with shared-batch, all peers need the same data; {cure}"
+        yield f"--partition: with shared-batch, all peers need the same data; {fix}"
     if "compress_ratio" in given.keys() - unchanged and not given.get("compress"):
         yield "--compress-ratio: this option needs --compress"
     if given.get("min_peers", 1) > SLOTS:

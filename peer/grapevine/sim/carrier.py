@@ -120,7 +120,7 @@ class SimCarrier:
         self._newest: dict[int, SimExchange] = {}  # the newest exchange with each neighbour
         self._early: dict[tuple[int, Key], Tensor] = {}  # vectors that have arrived before their exchange was opened
         self._oldest_round = 0  # the exchanges of earlier rounds are over
-        self._kept: tuple[Tensor, Tensor] | None = None  # a vector of the present exchanges, and its copy
+        self._kept: tuple[Tensor, Tensor] | None = None  # a vector of the current exchanges, and its copy
 
     # `Carrier`
 

@@ -54,7 +54,7 @@ class TaskGradients:
         self._last_two = (0, 0)  # how many chunks were finished in each of the last two rounds
 
     def prepare(self, params: Tensor, num_chunks: int) -> None:
-        """Begin to compute at most so many chunks in the background. params [d] must not change until `chunks` is called."""
+        """Begin to compute at most this many micro-batches in the background. params [d] must not change until `chunks` is called."""
         self.cancel()
         before, last = self._last_two
         if self._prefetcher is not None and before == last and 0 < last <= num_chunks:
@@ -222,7 +222,7 @@ class Device:
             raise self._trace_ended
 
     def _end_of(self, chunks: int) -> float:
-        """Return when the device has finished so many of the chunks that it starts in this round."""
+        """Return when the device finishes this many of the micro-batches that it starts in this round."""
         if chunks <= 0:
             return self._first_begin
         if self._ends is not None:
@@ -252,7 +252,7 @@ class Device:
         return self.quota_at
 
     def close(self, round: int, now: float, reason: str, params: Tensor) -> Accumulated:
-        """Compute the gradients of the chunks that were finished in time, and close the round. params: the same vector as in `open`."""
+        """Compute the gradients of the chunks that were finished in time, and close the round. params: the vector passed to `open`."""
         accumulator = self.accumulator
         self.seconds_computing += min(now, self.quota_at) - self._opened_at
         self._closed_at = now

@@ -1,4 +1,4 @@
-"""A simulated peer. It carries out the actions of its `RoundInterpreter` (protocols/gossip/host.py) in virtual time, and
+"""A simulated peer. It executes the actions of its `RoundInterpreter` (protocols/gossip/host.py) in virtual time, and
 delivers its messages."""
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class SimPeer:
             self.resume_round(None)
 
     def resume_round(self, result: object) -> None:
-        """Continue the round with the result of the last action. Carry out further actions until one of them takes time."""
+        """Continue the round with the result of the last action. Execute the following actions until one of them takes time."""
         if self.has_stopped:
             return
         self._wait = None
@@ -167,7 +167,7 @@ class SimPeer:
             self._simulation.broken(self, error)
 
     def _run_forward(self, action: Action) -> object:
-        """Carry out an action and return its result. Return None if it takes time. Then an event continues the round."""
+        """Execute an action and return its result. Return None if it takes time. Then an event continues the round."""
         now, round, state = self._events.now, self.coordination.round, self.algorithm.state
         if isinstance(action, (WaitForChange, WaitForExchanges)):
             if isinstance(action, WaitForExchanges) and not self.host.exchanger.pending:

@@ -11,7 +11,7 @@ Peer i sends a message of s bytes to peer j at time t. It arrives at the time `a
 - Control messages count as empty, so they take only the latency.
 - Packet loss: if a fraction p of the packets is lost, the rate is at most MSS / (RTT sqrt(2 p / 3)) (Mathis, Semke, Mahdavi, Ott 1997). MSS
   is the size of a packet, and RTT the round-trip time. With probability p, a message also waits for a retransmission, max(0.2 s, 2 RTT).
-- One machine for all peers: with the setting `cores`, the peers share the cores of one machine. Each vector that arrives then occupies a
+- One host for all peers: with the setting `cores`, the peers share the cores of one host. Each vector that arrives then occupies a
   core for `message_seconds`.
 - Interruptions of the network: a short one only delays the messages until its end. A longer one is detected by keepalive messages. Then
   both ends close the connection, and the messages on the way are lost.

@@ -1,7 +1,7 @@
-"""Simulated peers that make the same steps, each with a part of every batch. They use the protocol of real peers
+"""Simulates loader sharding: all peers take the same steps, each on a shard of every batch. They use the protocol of real peers
 (protocols/shared_batches).
 
-This module only carries out what the protocol demands, in virtual time.
+This module only executes the protocol's actions, in virtual time.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.sim.device import Device
 from grapevine.sim.driver import Environment, SimPeer
 
-#: So many of the last sums of large vectors are kept, for peers that are late.
+#: The number of recent all-reduce results of large vectors that are kept for late peers.
 KEPT_SUMS: Final = 16
 
 
 class PartDevice(Device):
-    """A device that computes parts of batches. A part with as many samples as a chunk takes as long as a chunk."""
+    """A device that computes shards of batches. A sample takes as long in a shard as in a micro-batch."""
 
     __slots__ = ("_chunk_samples",)
 
     def time_of(self, now: float, round: int, num_samples: int, chunk_samples: int) -> float:
-        """Return the time at which a part with so many samples is finished if it begins now."""
+        """Return the time at which a shard of this many samples finishes if it starts now."""
         size = num_samples / chunk_samples
         seconds = self._slowness.chunk_seconds(size * self._chunk_seconds, round, self._num_started, size)
         return self._slowness.finish(now, seconds)
@@ -44,7 +44,7 @@ class PartDevice(Device):
     def compute_part(
         self, round: int, effect: ComputePart, part: slice, params: Tensor, began: float, now: float
     ) -> Accumulated:
-        """Compute the gradient of a part that has begun at the time `began` and is finished now. params: the parameters [d]."""
+        """Compute the gradient of a shard that started at the time `began` and is finished now. params: the parameters [d]."""
         self._num_started += 1
         self.seconds_computing += now - began
         self.accumulator.open(round, params)
@@ -105,7 +105,7 @@ class SharedSteps:
             int, float
         ] = {}  # when the last message to each peer arrives, because they keep their order
         self._tick_at: float | None = None
-        self._computed = 0  # samples of the present part
+        self._computed = 0  # samples of the current shard
         self._seconds = 0.0  # how long it took
         self._effect: AddUp | None = None
         self._closes: deque[AllReducePlan] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of these sums have ended
@@ -119,10 +119,10 @@ class SharedSteps:
     def _algorithm(self) -> SharedBatch:
         return cast(SharedBatch, self._host.algorithm)
 
-    # the rounds of the host
+    # the rounds of the `RoundInterpreter`
 
     def has_begun(self) -> bool:
-        """Return whether the host may begin its rounds. The first call begins to look for the other peers."""
+        """Return whether the `RoundInterpreter` may begin its rounds. The first call begins to look for the other peers."""
         if self._has_begun:
             return True
         self._has_begun = True
@@ -131,7 +131,7 @@ class SharedSteps:
         return False
 
     def compute(self, effect: ComputePart) -> None:
-        """Compute the part of this peer, and then continue the algorithm."""
+        """Compute this peer's shard, and then continue the algorithm."""
         now, host = self._events.now, self._host
         part = self.steps.part(effect.num_samples)
         self._computed, self._seconds = part.stop - part.start, 0.0
@@ -154,7 +154,7 @@ class SharedSteps:
             host.resume_round(done)
 
     def all_reduce(self, effect: AddUp) -> None:
-        """Add up the gradients of all peers, and then continue the algorithm."""
+        """All-reduce the gradients of all peers, and then continue the algorithm."""
         self._effect, vector = effect, effect.gradient
         num_bytes = self._environment.vector_bytes(vector)
         gradient = self.steps.task_gradient(effect.weight, self._computed, self._seconds, num_bytes // 4)
@@ -162,7 +162,7 @@ class SharedSteps:
         self._handle()
 
     def round_ended(self) -> None:
-        """Send the present state to the peers that join after this step."""
+        """Send the current state to the peers that join after this step."""
         machines, self._donates_to = self._donates_to, ()
         for machine in machines:
             self._donate(machine)
@@ -261,7 +261,7 @@ class SharedSteps:
     # large vectors
 
     def _exchange(self, close: AllReducePlan) -> None:
-        """Add up the gradients of a large model. Each peer adds up one part, and sends it to all others."""
+        """All-reduce the gradients of a large model. Each peer reduces one slice, and sends it to all others."""
         self._closes.append(close)
         for owner in close.owners:
             if owner != self._host.peer and not self._is_reachable(owner):

@@ -1,4 +1,4 @@
-"""Simulates a whole cluster in virtual time: creates and connects its peers, carries out the crashes and interruptions of the scenario, and
+"""Simulates a whole cluster in virtual time: creates and connects its peers, executes the crashes and interruptions of the scenario, and
 evaluates the mean model."""
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _Training = tuple[Tensor, Callable[[Tensor], Optimizer], TaskGradients | NoGradi
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Switch off the part of Python's memory management that searches for unused cycles of objects. A simulation has millions of objects
+    """Switch off Python's cyclic garbage collector. A simulation has millions of objects
     and creates hardly any cycles, so the search would only take time."""
     was_on = gc.isenabled()
     gc.disable()
@@ -223,7 +223,7 @@ class Simulation:
         Otherwise the run counts as failed. Real runs have the same rule."""
         if isinstance(error, Fatal):
             self._fail(error)
-        elif error.reason == "left" or peer.coordination.members.has_left(error.peer):  # its record may still travel
+        elif error.reason == "left" or peer.coordination.members.has_left(error.peer):  # its record may be in flight
             self._end(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
         else:
             self._fail(Fatal(ExitCode.LOST, error.sentence(self.config.algorithm)))

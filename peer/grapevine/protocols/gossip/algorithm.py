@@ -205,8 +205,7 @@ class Algorithm(ABC):
     #: Whether all peers take part in the same numbered rounds. Otherwise each peer numbers its own rounds and waits for no other peer.
     has_rounds: ClassVar[bool] = True
 
-    #: Whether all peers make the same steps, and each computes a part of every batch (protocols/shared_batches). They number
-    #: these steps together.
+    #: Whether all peers take the same steps, each on a shard of every batch (loader sharding). Only for built-in algorithms.
     shares_batches: ClassVar[bool] = False
 
     #: Whether the model may change while the trainer computes gradients. The trainer then works on a copy of the model.
@@ -215,16 +214,16 @@ class Algorithm(ABC):
     #: Whether one peer, the parameter server, holds the model and sends it to the others.
     has_parameter_server: ClassVar[bool] = False
 
-    #: Kinds of --wire-dtype with which this algorithm converges. The first one is the default.
+    #: The values of --wire-dtype with which this algorithm converges. The first one is the default.
     wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32",)
 
     #: Whether mixing keeps the mean of all peers' models, also when exchanges fail as far as `delivery` allows.
     keeps_mean: ClassVar[bool] = True
 
-    #: How many vectors of the model's size a peer sends to each neighbour in one message.
+    #: How many vectors of the model's size a peer sends to each neighbour in one message. The task `timing` simulates this size.
     vectors_in_payload: ClassVar[int] = 1
 
-    #: Whether the algorithm converges on a topology whose edges change from round to round (topology/grapevine_topology/varying.py).
+    #: Whether the algorithm converges on a topology whose edges change from round to round.
     supports_varying_topology: ClassVar[bool] = False
 
     #: Whether the algorithm mixes with the edge weights of the topology. If False, Grapevine rejects a weighted topology.
@@ -244,12 +243,12 @@ class Algorithm(ABC):
         self.state = state
         self.options = state.options
         self.outliers = Outliers()
-        #: Sends the messages of `Publish` to all peers. The host connects it to the links. None if the algorithm does not broadcast.
+        #: Sends the messages of `Publish` to all peers. The caller connects it to the links. None if the algorithm does not broadcast.
         self.broadcast: Broadcast | None = None
 
     @classmethod
     def num_shards(cls, num_peers: int, num_elements: int, wire: WireFormat) -> int:
-        """Return into how many parts an algorithm divides the vector of a model before it sends it. num_elements: the size of the model."""
+        """Return the number of slices in which the algorithm sends a model of `num_elements` elements."""
         return 1
 
     @classmethod
@@ -307,7 +306,7 @@ class Algorithm(ABC):
         return self.state.params
 
     def continue_with(self, model: Tensor) -> None:
-        """Continue from the model [d] of a checkpoint or of another peer. The host has restored the `saved_attributes` before."""
+        """Continue from the model [d] of a checkpoint or of another peer. The `saved_attributes` are already restored."""
         self.state.params.copy_(model)
 
     @property
@@ -428,7 +427,7 @@ def read_count(sent: Tensor) -> int | None:
 
 
 def is_count(number: float, peers: int = 1) -> bool:
-    """Return whether a received number can be the sum of the samples of so many peers."""
+    """Return whether a received number can be the total sample count of this many peers."""
     return 0 <= number <= peers * MAX_FLOAT32_INTEGER and number.is_integer()
 
 

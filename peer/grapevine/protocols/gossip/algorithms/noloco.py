@@ -19,7 +19,7 @@ and only if
 
     gamma (1 + alpha - 2 alpha q) < 2 (1 - alpha^2),    q = N / (2 (N - 1)) for even N, 1/2 for odd N
 
-This follows from the second moments of (x_i, delta_i) over the random pairs. In the condition, q is the part of the models' squared
+This follows from the second moments of (x_i, delta_i) over the random pairs. In the condition, q is the fraction of the models' squared
 distance from their mean that the averaging in pairs removes, on average. grapevine/options/methods.py refuses a larger gamma. If the peers
 also add their D, the distance converges to a value in proportion to lr^2. This is the theorem of the paper.
 

@@ -1,6 +1,6 @@
 """Relay: each peer trains at its own speed, and sends the changes of its model to all others. No peer waits for another one.
 
-protocols/gossip/relay_rule.py explains the method, and protocols/gossip/broadcast.py how the messages travel. One round of a peer is one
+protocols/gossip/relay_rule.py explains the method, and protocols/gossip/broadcast.py how messages are routed. One round of a peer is one
 batch:
 
     gradient -> optimizer -> change of the model -> message to all peers
@@ -28,7 +28,7 @@ from grapevine.protocols.gossip.relay_rule import Arrived, Relay, VectorSizes
 from grapevine_topology import RoundPlan
 
 MIN_LOG_BYTES: Final = 1 << 25
-#: How many received messages a peer stores until its batch has ended. If there are more, it adds up the oldest ones, to save memory.
+#: How many received messages a peer stores until its batch has ended. If there are more, it sums the oldest ones, to save memory.
 MAX_WAITING_MESSAGES: Final = 64
 
 

@@ -1,7 +1,7 @@
-"""Shared batches: each peer computes a part of every batch, in proportion to its speed. Then all make the same step with the gradient of
+"""Loader sharding: each peer computes a shard of every batch, in proportion to its speed. Then all take the same step with the gradient of
 the whole batch.
 
-The protocol is in protocols/shared_batches. With common data, the others compute the rows of a straggler, so the result is that
+The protocol is in protocols/shared_batches. With common data, the others compute the samples of a straggler, so the result is that
 of one machine.
 """
 
@@ -63,7 +63,7 @@ class SharedBatch(Algorithm):
         return Update(done, num_received=len(plan.neighbors), dropped=num_computed - done.num_samples, divisor=divisor)
 
     def _weight(self, num_samples: int) -> float:
-        """Return how much a gradient of so many samples counts. If the peers have different data, the data of each peer count the same."""
+        """Return the weight of a gradient of this many samples. With non-IID data, all peers have the same weight."""
         state = self.state
         if num_samples and state.different_data and state.weighting == "peers":
             return state.batch_size / state.num_peers
@@ -73,7 +73,7 @@ class SharedBatch(Algorithm):
         return done.grad_sum.div_(done.num_samples) if done.num_samples else torch.zeros_like(self.state.params)
 
     def _divisor(self, done: Accumulated, weight: float, total: float) -> float:
-        """Return the number with which the weight of this peer in the report is its part of the step."""
+        """Return the divisor that converts this peer's reported weight to its fraction of the step."""
         if not weight:
             return 1.0
         batches = done.num_samples / self.state.batch_size if self.state.weighting == "samples" else 1.0

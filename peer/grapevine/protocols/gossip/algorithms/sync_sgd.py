@@ -140,7 +140,7 @@ class SyncSGD(ParameterServerAlgorithm):
         return Update(done.without_samples(), lost, len(valid), dropped=done.num_samples)
 
     def _divisor(self, used: Tensor, num_samples: int) -> float:
-        """Return `Update.divisor` for a step with so many samples. used [N]: 1 for each peer whose work is in the step."""
+        """Return `Update.divisor` for a step with this many samples. used [N]: 1 for each peer whose work is in the step."""
         state = self.state
         if state.weighting == "peers":
             return float(used.sum()) or 1.0
