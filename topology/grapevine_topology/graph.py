@@ -36,7 +36,7 @@ TOLERANCE: Final = 1e-9
 
 
 class TopologyError(ValueError):
-    """A topology or a schedule is invalid. The message is one sentence: what is wrong, and what the user must change."""
+    """A topology or a schedule is invalid. The message says what is wrong and how to fix it."""
 
 
 def check_num_peers(name: str, num_peers: int) -> None:
@@ -62,6 +62,8 @@ class Topology:
 
     Example:
         A path with the weight 0.4 on every edge::
+
+            from grapevine.topology import Topology
 
             class Path(Topology):
                 @classmethod
@@ -102,7 +104,7 @@ class Topology:
             seed: The value of ``--seed``. Derive all random choices from it.
 
         Returns:
-            A finite sequence of edge lists, which the run repeats. Only their union must be connected.
+            At most 10,000 edge lists, which the run repeats. Only their union must be connected.
 
         Raises:
             TopologyError: If the topology does not exist for this number of peers.
@@ -355,7 +357,7 @@ def _pair_open_ends(num_peers: int, degree: int, draw: Random) -> set[Edge] | No
             else:
                 edges.add(edge)
         if len(conflicting) == len(open_ends) and edges.issuperset(itertools.combinations(sorted(set(conflicting)), 2)):
-            return None  # no further edge is possible
+            return None  # no other edge is possible
         open_ends = conflicting
     return edges
 

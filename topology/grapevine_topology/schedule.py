@@ -114,7 +114,12 @@ class Schedule(Protocol):
     Example:
         An algorithm that samples matchings like MATCHA::
 
+            from grapevine.algorithms import GossipAlgorithm, adapt_then_combine
+            from grapevine.topology import MatchaSchedule
+
             class Sampled(GossipAlgorithm):
+                uses_edge_weights = False
+
                 @classmethod
                 def make_schedule(cls, options):
                     return MatchaSchedule(options.topology, budget=0.25, seed=options.seed)
@@ -206,7 +211,7 @@ class RingSchedule(FixedSchedule):
 @dataclass(frozen=True)
 class RandomGraphSchedule:
     """A schedule that connects the peers by a new random graph every `every` rounds, with Metropolis weights. Peers open the connections of
-    the next graph while they still use the present one."""
+    the next graph while they still use the current one."""
 
     name: str
     num_peers: int

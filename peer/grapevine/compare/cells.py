@@ -12,6 +12,9 @@ from typing import Any
 from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.system.output import write_whole
 
+#: The subfolder of a comparison with the graphs for algorithms that can't use edge weights.
+UNWEIGHTED = "without-edge-weights"
+
 
 def short_name(algorithm: str) -> str:
     """Return the name of an algorithm in tables and plots. A plug-in appears under its class name."""
@@ -55,7 +58,7 @@ class CellResult:
 
 
 def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequence[str], seeds: int) -> list[Cell]:
-    """Return all runs in their order. All methods of a scenario and seed run one after the other, so a machine that becomes slower affects
+    """Return all runs in their order. All methods of a scenario and seed run one after the other, so a host that becomes slower affects
     them equally. Algorithms without common rounds have no closing policy."""
     return [
         Cell(scenario, algorithm, closing, seed)
