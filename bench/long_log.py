@@ -118,7 +118,7 @@ def join_cluster(source: Member, num_steps: int) -> int:
     checksum, began = 0, time.perf_counter()
     cached: Position = (0,)
     while cached < (num_steps, 1):
-        new.ask(ScriptRequest((*cached, 0), "entry", cached, is_exact=False), 0.0)
+        new.ask(ScriptRequest((*cached, 0), "entry", cached, is_up_to_date=False), 0.0)
         reply = new.actions.pop()
         assert isinstance(reply, ReplyToScript)
         checksum, cached = zlib.crc32(b"".join(split(reply.view.data)), checksum), reply.view.frontier

@@ -33,17 +33,17 @@ class Peer(ExitStack):
 
     def __init__(self, run: str = "first", copy: PrivateCopy | None = None) -> None:
         super().__init__()
-        self.calls, self.is_exact = 0, True
+        self.calls, self.is_up_to_date = 0, True
         self.steps, self.is_member = 0, True
         folder = Path(".journal", run).absolute()
         if copy is not None:
             self.enter_context(chdir(str(copy.cwd)))
             self.enter_context(redirected(OwnFiles(copy.folder / OUTSIDE, lambda: self.calls > 0, 0.0)))
-        self.guard = StaleWeightGuard(lambda: not self.is_exact, self.start_fast_forward, lambda: self.calls)
+        self.guard = StaleWeightGuard(lambda: not self.is_up_to_date, self.start_fast_forward, lambda: self.calls)
         journal = FileJournal(folder, is_standby=copy is not None)
         self.rewind = FileRewind(
             journal,
-            lambda: ScriptProgress(self.calls, self.is_exact, self.is_member, self.steps),
+            lambda: ScriptProgress(self.calls, self.is_up_to_date, self.is_member, self.steps),
             self.guard.is_result,
             None if copy is None else copy.folder.parent,
         )
@@ -52,7 +52,7 @@ class Peer(ExitStack):
         self.enter_context(self.guard.active())
 
     def start_fast_forward(self) -> None:
-        self.is_exact = False
+        self.is_up_to_date = False
         self.guard.begin()
 
     def train(self, save: Callable[[int], object], first: int, last: int) -> None:
@@ -182,10 +182,12 @@ STYLES: Final = {
 }
 
 
-@pytest.mark.parametrize("is_exact", [True, False], ids=["replay", "fast-forward"])
+@pytest.mark.parametrize("is_up_to_date", [True, False], ids=["replay", "fast-forward"])
 @pytest.mark.parametrize("start", [0, 1], ids=["new", "resumed"])
 @pytest.mark.parametrize("style", STYLES)
-def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(style: str, start: int, is_exact: bool) -> None:
+def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(
+    style: str, start: int, is_up_to_date: bool
+) -> None:
     save, resume = STYLES[style]
     if start:
         save(start)
@@ -194,17 +196,17 @@ def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(style: st
     for killed_at in (start + 1, 6):
         with Peer() as peer:
             assert resume() == start
-            if not is_exact:
+            if not is_up_to_date:
                 peer.start_fast_forward()
             peer.train(save, start + 1, killed_at)
         with Peer("after all peers have stopped"):
-            assert resume() == (max(4, killed_at) if is_exact else 4)
+            assert resume() == (max(4, killed_at) if is_up_to_date else 4)
     with Peer() as peer:
         assert resume() == start
-        if not is_exact:
+        if not is_up_to_date:
             peer.start_fast_forward()
         peer.train(save, start + 1, 7)
-        peer.is_exact = True
+        peer.is_up_to_date = True
         peer.train(save, 8, 9)
         peer.rewind.finish()
     assert resume() == 9
@@ -218,7 +220,7 @@ def test_a_peer_that_falls_behind_keeps_its_newest_checkpoint_until_it_has_a_new
         peer.train(save, 1, 2)
         peer.start_fast_forward()
         peer.train(save, 3, 4)
-        peer.is_exact = True
+        peer.is_up_to_date = True
         peer.train(save, 5, 6)
         assert resume() == 6
         with peer.rewind.paused():
@@ -238,7 +240,7 @@ def test_a_small_binary_file_does_not_replace_the_newest_checkpoint(is_restarted
         peer.train(pruned_by_name, 1, 2)
         peer.start_fast_forward()
         peer.train(pruned_by_name, 3, 4)
-        peer.is_exact = True
+        peer.is_up_to_date = True
         peer.train(lambda _: Path("loss.png").write_bytes(b"\0" * 100), 5, 6)
         peer.rewind.finish()
     assert load_numbered() == 2
@@ -253,8 +255,8 @@ def test_a_best_model_from_before_the_restart_is_used_if_it_is_complete(is_compl
     with Peer() as peer:
         peer.start_fast_forward()
         peer.train(lambda _: torch.save("wrong", "best.pt"), 1, 1)
-        peer.is_exact = True
-        assert (torch.load("best.pt"), peer.is_exact) == (("right", True) if is_complete else ("wrong", False))
+        peer.is_up_to_date = True
+        assert (torch.load("best.pt"), peer.is_up_to_date) == (("right", True) if is_complete else ("wrong", False))
 
 
 def test_downloaded_data_stay_visible_and_a_new_run_replaces_the_journal() -> None:

@@ -104,6 +104,6 @@ class ScriptWatch:
             return "cut_off"
         if member.is_resting:
             return "resting"
-        if not (status.is_exact and status.is_near):
+        if not (status.is_up_to_date and status.is_near):
             return "fast_forwarding"
         return "resting" if progress.parts and control.peer not in progress.parts else "training"

@@ -283,9 +283,9 @@ class Cluster:
         if self._split is not None or not self._hooks.is_connected:
             return ScriptProgress(is_member=self._split is None)
         communicator, _, forward = self._hooks.parts
-        is_exact = communicator.is_exact and forward.has_all_weights
+        is_up_to_date = communicator.is_up_to_date and forward.has_all_weights
         return ScriptProgress(
-            communicator.position[0], is_exact, communicator.link.is_open, communicator.profiler.steps
+            communicator.position[0], is_up_to_date, communicator.link.is_open, communicator.profiler.steps
         )
 
     def split_loader(self) -> None:
@@ -405,7 +405,7 @@ class Cluster:
             return False
         communicator, _, forward = self._hooks.parts
         forward.renew()
-        return not (communicator.is_exact and forward.has_all_weights)
+        return not (communicator.is_up_to_date and forward.has_all_weights)
 
     def _see_reply(self) -> None:
         communicator, now = self._connect(), time.monotonic()
@@ -419,7 +419,7 @@ class Cluster:
             return
         self._news_at = now + ADVICE_SECONDS
         self._daemon.see_news()
-        if self._daemon.must_export and self.has_trained and communicator.is_exact:
+        if self._daemon.must_export and self.has_trained and communicator.is_up_to_date:
             self._daemon.export(trained_parameters(self._hooks.parts[2].training), communicator.profiler.steps)
         if (loss := self._hooks.loss) is not None:
             communicator.profiler.loss = loss

@@ -111,7 +111,7 @@ class Call(ShardableCall):
 
     def take(self, entry: LogEntry) -> Any:
         shards = [split(each) for each in split(entry.data)]
-        if not shards or (self.communicator.is_exact and any(len(each) < 3 for each in shards)):
+        if not shards or (self.communicator.is_up_to_date and any(len(each) < 3 for each in shards)):
             return MISSING
         for shard, rows in rows_of(entry.division).items():
             self.sources.setdefault(entry.sources[shard], []).extend(rows)
@@ -195,7 +195,7 @@ class Script:
                 self._kinds[0].costs.backward += time.monotonic() - began
                 if rows := call.sources.get(communicator.slot):
                     communicator.profiler.add_shard(self._kinds[0], len(rows) / ROWS, time.monotonic() - began)
-            elif communicator.is_exact:
+            elif communicator.is_up_to_date:
                 weights.grad[:USED] += call.gradient(range(ROWS), 2)
                 communicator.profiler.add_replicated_backward(time.monotonic() - began)
         if any(communicator.slot in call.sources for call in divided):

@@ -210,7 +210,7 @@ class Process:
             self.trained_at = self._simulation.now
             with suppress(PeerNotNeeded):
                 self.script.forward.finish()
-            self.end("right" if self.communicator.is_exact else "without weights")
+            self.end("right" if self.communicator.is_up_to_date else "without weights")
         except PeerNotNeeded:
             self.end("needless")
         except ClusterError as error:
@@ -257,11 +257,11 @@ class Process:
         simulation.note(f"{self.slot} ends: {outcome}")
         others = [each for each in simulation.running.values() if self.reaches(each) and each is not self]
         # The others may rely on a machine that still trains, although that one can be lost too.
-        is_last = not any(each.communicator.is_exact and not each.member.status.has_ended for each in others)
+        is_last = not any(each.communicator.is_up_to_date and not each.member.status.has_ended for each in others)
         for other in others:
             if min(each.member.status.position for each in (self, other)) and self._is_steady(other):
                 self.had_donor |= (
-                    other.communicator.is_exact and other.communicator.position >= self.communicator.position
+                    other.communicator.is_up_to_date and other.communicator.position >= self.communicator.position
                 )
                 other.had_donor |= outcome == "right" and is_last
         self._leave(is_silent=outcome == "killed")
@@ -332,7 +332,7 @@ class Process:
         if ask.saved:
             self.state = Path(ask.saved).read_bytes()
         self._sums = {position: each for position, each in self._sums.items() if position >= ask.position}
-        self._simulation.note(f"{self.slot} asks {ask.position} {ask.until!r} exact={ask.is_exact}")
+        self._simulation.note(f"{self.slot} asks {ask.position} {ask.until!r} exact={ask.is_up_to_date}")
         self.member.ask(ask, self._simulation.now)
 
     def _tick(self, due: float) -> None:

@@ -128,9 +128,11 @@ def fuzz(seed: int) -> None:
         now += chance.choice((0.0, 0.01, 0.11))
         if chance.random() < 0.15:
             own = chance.choice(EXAMPLES[1:4])._replace(shards=(member.slot,))  # type: ignore[call-arg]
-            is_exact = chance.random() < 0.7
+            is_up_to_date = chance.random() < 0.7
             member.ask(
-                m.ScriptRequest((2, 0), "entry", is_exact=is_exact, costs=COSTS, data=join([encode(own)] * is_exact)),
+                m.ScriptRequest(
+                    (2, 0), "entry", is_up_to_date=is_up_to_date, costs=COSTS, data=join([encode(own)] * is_up_to_date)
+                ),
                 now,
             )
         message = chance.choice([*EXAMPLES, *EXAMPLES[1:4], *EXAMPLES[7:8] * 4])

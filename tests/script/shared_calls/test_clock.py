@@ -101,11 +101,11 @@ def test_only_readings_that_reach_a_decision_are_common(tmp_path: Path, monkeypa
 
 
 def readings(
-    log: dict[Position, LogEntry], facts: SharedValues, *, is_exact: bool = True, is_alone: bool = False
+    log: dict[Position, LogEntry], facts: SharedValues, *, is_up_to_date: bool = True, is_alone: bool = False
 ) -> list[float]:
     """Return the elapsed times of a peer before each of three steps, and after the fast-forward has ended."""
     exchanges, model, elapsed = Logging(log), nn.Linear(2, 2), list[float]()
-    exchanges.is_exact = is_exact
+    exchanges.is_up_to_date = is_up_to_date
     exchanges.link.view = exchanges.link.view._replace(head=(100,), is_alone=is_alone)
     hooks = TorchHooks(lambda: exchanges, HostGroup())
     with (
@@ -114,7 +114,7 @@ def readings(
     ):
         start = timeit.default_timer()
         for step in range(4):
-            exchanges.is_exact |= step == 3
+            exchanges.is_up_to_date |= step == 3
             if (seconds := time.perf_counter() - start) > 0:
                 elapsed.append(seconds)
             with torch.set_grad_enabled(step < 3):
@@ -139,7 +139,7 @@ def test_a_resumed_run_continues_the_logged_clock(monkeypatch: pytest.MonkeyPatc
     wall, day = time.time, 86400
     monkeypatch.setattr(time, "time", lambda: wall() + day)
     monkeypatch.setattr(clock, "_monotonic", lambda real=time.monotonic: real() + day)
-    resumed = readings(log, saved, is_exact=False)
+    resumed = readings(log, saved, is_up_to_date=False)
     assert resumed[:3] == first[:3]
     assert first[2] < resumed[3] < day / 2
     assert resumed[3] != first[3]
@@ -195,7 +195,7 @@ def test_a_peer_whose_partners_are_idle_only_logs_its_readings(monkeypatch: pyte
     monkeypatch.setattr(DaemonLink, "is_due", lambda *_, **__: False)
     first = readings(log, facts, is_alone=True)
     assert all(fact.key < TRANSIENT for fact in facts)
-    assert readings(log, facts, is_exact=False)[:3] == first[:3]
+    assert readings(log, facts, is_up_to_date=False)[:3] == first[:3]
 
 
 def test_readings_do_not_fill_the_memory_for_facts() -> None:

@@ -37,7 +37,7 @@ class Logging(Imagined):
         self.log, self.saved = log, ""
 
     def lookup(self, position: Position, **_: Any) -> LogEntry | None:
-        return None if self.is_exact else self.log.get(position)
+        return None if self.is_up_to_date else self.log.get(position)
 
     def lookup_reads(self) -> LogEntry | None:
         return self.lookup(self.reads_position)
@@ -52,7 +52,7 @@ class Logging(Imagined):
         return entry
 
     def all_reduce(self, total: AllReduceRequest) -> Tensor | None:
-        return super().all_reduce(total) if self.is_exact else None
+        return super().all_reduce(total) if self.is_up_to_date else None
 
     def ask(self, *_: Any, **options: Any) -> list[Any]:
         self.saved = options.get("saved", self.saved)

@@ -138,9 +138,9 @@ def test_the_script_sees_what_it_sees_with_python(name: str, width: int) -> None
 @pytest.mark.parametrize("width", [2, WIDE])
 def test_a_result_from_the_log_has_its_type_and_attributes(width: int, is_sharded: bool) -> None:
     entries: dict[Position, LogEntry] = {}
-    for is_exact in (True, False):
+    for is_up_to_date in (True, False):
         exchanges = Logging(entries)
-        exchanges.is_exact = is_exact
+        exchanges.is_up_to_date = is_up_to_date
         exchanges.link.view = exchanges.link.view._replace(head=(100,), stepped=(100,))
         if not is_sharded:
             exchanges.link.view = exchanges.link.view._replace(plan=ShardingPlan())
@@ -154,7 +154,7 @@ def test_a_result_from_the_log_has_its_type_and_attributes(width: int, is_sharde
 def test_a_fast_forward_replaces_the_values_of_a_subclass() -> None:
     exchanges = Logging({})
     log(exchanges, (1, 0), "head", tagged(torch.ones(3), Scan), is_training=True)
-    exchanges.is_exact = False
+    exchanges.is_up_to_date = False
     assert log(exchanges, (1, 0), "head", tagged(torch.zeros(3), Scan), is_training=True).tolist() == [1, 1, 1]
     exchanges.link.close()
 

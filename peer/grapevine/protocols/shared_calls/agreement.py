@@ -74,5 +74,7 @@ def _forward_pass_report(received: Mapping[int, ShardReport]) -> ShardReport | N
 def _absent(received: Mapping[int, ShardReport], statuses: Mapping[int, PeerStatus]) -> dict[int, PeerStatus]:
     """Return the running peers with current weights that sent no report."""
     return {
-        slot: each for slot, each in statuses.items() if slot not in received and each.is_exact and not each.has_ended
+        slot: each
+        for slot, each in statuses.items()
+        if slot not in received and each.is_up_to_date and not each.has_ended
     }

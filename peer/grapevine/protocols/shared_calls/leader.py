@@ -182,7 +182,7 @@ class Leader:
         deadlines = {
             peer: collector.deadline(peer, self._extra_seconds(peer, statuses[peer], peer in joining))
             for peer in (collector.awaited() | joining) & eligible
-            if (statuses[peer].is_exact and not statuses[peer].is_resting) or peer in collector.received
+            if (statuses[peer].is_up_to_date and not statuses[peer].is_resting) or peer in collector.received
         }
         waiting = {peer: deadline for peer, deadline in deadlines.items() if now < deadline}
         if waiting:
@@ -286,7 +286,7 @@ class Leader:
         self._serial = (self._serial // NUM_LEADERS + 1) * NUM_LEADERS + self._slot % NUM_LEADERS
         weights = {peer: float(peer in entry.sources.values()) for peer in sorted(collector.received)}
         receivers = (
-            slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended
+            slot for slot, each in statuses.items() if (each.is_up_to_date or each.is_copying) and not each.has_ended
         )
         used = [collector.received[peer] for peer in entry.sources.values()]
         first = used[0]
@@ -362,7 +362,7 @@ class Leader:
             bool(self.plan.teams and self._committed)
             and now < self._committed[-1][1] + 2 * max(self._usual_seconds.values(), default=0) + 1
         )
-        if status.holds or not status.is_exact:
+        if status.holds or not status.is_up_to_date:
             return status.holds
         is_in_team = status.is_near and any(peer in team for team in self.plan.teams.values())
         is_recent = (
@@ -381,5 +381,5 @@ def _required_peers(statuses: Mapping[int, PeerStatus]) -> set[int]:
     return {
         slot
         for slot, status in statuses.items()
-        if (status.holds and not status.is_resting) or (primaries == {slot} and status.is_exact)
+        if (status.holds and not status.is_resting) or (primaries == {slot} and status.is_up_to_date)
     }

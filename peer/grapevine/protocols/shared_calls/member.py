@@ -172,7 +172,7 @@ class Member:
         self.status = self.status._replace(
             position=ask.position,
             stepped=ask.stepped,
-            is_exact=ask.is_exact,
+            is_up_to_date=ask.is_up_to_date,
             loaded=ask.loaded,
             lacks_memory=ask.lacks_memory,
             has_ended=ask.until == "end",
@@ -194,7 +194,7 @@ class Member:
                     self._offer_state(message)
                 case Notice() | FingerprintReport() if not (isinstance(message, FingerprintReport) and self.plan.teams):
                     self.outbox += [(peer, message) for peer in self.peers.links]
-        if ask.is_exact:
+        if ask.is_up_to_date:
             self._replica.advance_to(ask.position)
         if self.status.has_ended:
             self._publish_status(now)
@@ -465,7 +465,7 @@ class Member:
         transfer = self._transfer
         ask = self._request.ask
         transfer.check_donor(others, now)
-        if self.status.is_exact or self.status.has_ended:
+        if self.status.is_up_to_date or self.status.has_ended:
             return
         is_at_head = self._request.is_open and not self._has_reached(ask, others)
         if (donor := transfer.begin(others, is_at_head, now)) is not None:
@@ -551,7 +551,7 @@ class Member:
         ask = self._request.ask
         if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
             return False  # the entry is on its way
-        if ask.is_exact or self._transfer.file or self._has_reached(ask, others):
+        if ask.is_up_to_date or self._transfer.file or self._has_reached(ask, others):
             return True
         return self._has_no_donor(others, now)
 
@@ -580,7 +580,8 @@ class Member:
             each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_secondary
         )
         return any(
-            not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in primaries
+            not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_up_to_date)
+            for each in primaries
         )
 
     def _stop_reason(self, others: dict[int, PeerStatus]) -> Literal["", "forgotten", "needless"]:
@@ -591,7 +592,7 @@ class Member:
         is_idle = (
             status.is_secondary
             and not status.has_ended
-            and (self.is_resting or not (status.is_exact and status.is_near))
+            and (self.is_resting or not (status.is_up_to_date and status.is_near))
         )
         have_ended = self.peers.has_met_primary and all(each.has_ended or each.is_secondary for each in others.values())
         return "needless" if is_idle and have_ended else ""
@@ -622,7 +623,7 @@ class Member:
             has_original_donor=any(not each.loaded for each in donors),
             can_compute=not all(each.lacks_memory for each in donors),
             can_resume=self._transfer.stored is not None,
-            is_needed=any(not (each.is_secondary or (each.is_exact and each.is_near)) for each in others.values()),
+            is_needed=any(not (each.is_secondary or (each.is_up_to_date and each.is_near)) for each in others.values()),
             save_after=min(self._state_requests.values(), default=None),
             role=request.role,
             group=request.group,
@@ -636,7 +637,7 @@ class Member:
             round_trip=self.peers.round_trip,
             data=join([*entries, *(encode(each) for each in messages if each is not None)]),
         )
-        if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
+        if self.status.is_up_to_date and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
             # The script will replicate this pass. Report it as passed, so that a peer with a slightly newer plan does not wait.
             self.status = self.status._replace(position=(*request.ask.position, 0))
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role

@@ -294,7 +294,7 @@ class PeerStatus(NamedTuple):
         position: The position of its script.
         frontier: Its log is complete up to this position.
         stepped: The position of its last optimizer step with current weights.
-        is_exact: Whether its weights are current. They are stale during a fast-forward.
+        is_up_to_date: Whether its weights are current. They are stale during a fast-forward.
         loaded: The position at which it last loaded a training state.
         is_secondary: Whether it is an additional peer of its host, whose output is hidden.
         has_ended: Whether its script finished, and only waits until no peer needs it.
@@ -318,7 +318,7 @@ class PeerStatus(NamedTuple):
     position: Position = ()
     frontier: Position = ()
     stepped: Position = ()
-    is_exact: bool = True
+    is_up_to_date: bool = True
     loaded: Position = ()
     is_secondary: bool = False
     has_ended: bool = False
@@ -344,7 +344,7 @@ class PeerStatus(NamedTuple):
         is_special = self.has_ended or self.has_left or self.is_copying or self.holds or self.lacks_memory
         return (
             self.position > START
-            and self.is_exact
+            and self.is_up_to_date
             and self.is_near
             and not (is_special or self.is_resuming or self.is_resting)
         )
@@ -479,7 +479,7 @@ class ScriptRequest(NamedTuple):
             may need this script any more.
         cached: The position of the last entry that the script already has.
         stepped: The position of its last optimizer step with current weights.
-        is_exact: Whether its weights are current.
+        is_up_to_date: Whether its weights are current.
         loaded: The position at which it last loaded a training state.
         costs: Its measurements for each call signature; None if unchanged.
         step: Its measurements of entire steps; None if unchanged.
@@ -499,7 +499,7 @@ class ScriptRequest(NamedTuple):
     until: Literal["", "entry", "step", "end"] = ""
     cached: Position = ()
     stepped: Position = ()
-    is_exact: bool = True
+    is_up_to_date: bool = True
     loaded: Position = ()
     costs: dict[Number, CallCost] | None = None
     step: StepCost | None = None

@@ -83,7 +83,7 @@ class PeerTable:
     def record_position(self, peer: int, position: Position) -> None:
         """Update a peer's position from a shard report, which can be newer than its status."""
         if (status := self.statuses.get(peer)) is not None:
-            self.statuses[peer] = status._replace(position=position, is_exact=True)
+            self.statuses[peer] = status._replace(position=position, is_up_to_date=True)
 
     def remove(self, peer: int) -> None:
         self.links.discard(peer)

@@ -111,7 +111,11 @@ def make_plan(
 
 def _rank_steps(status: PeerStatus) -> tuple[bool, bool, float]:
     """Return the sort key for choosing the baseline: the up-to-date primary with the fastest replicated step."""
-    return not (status.is_exact and status.is_near), status.is_secondary, status.step.replicated_seconds or math.inf
+    return (
+        not (status.is_up_to_date and status.is_near),
+        status.is_secondary,
+        status.step.replicated_seconds or math.inf,
+    )
 
 
 def _find_candidates(
@@ -191,7 +195,7 @@ class _CostModel:
     ) -> None:
         def rank(peer: int) -> tuple[bool, bool, float]:
             status = statuses[peer]
-            return not (status.is_exact and status.is_near), status.is_secondary, costs[peer].whole_seconds
+            return not (status.is_up_to_date and status.is_near), status.is_secondary, costs[peer].whole_seconds
 
         self.cost = cost = costs[min(costs, key=rank)]
         self._network = network

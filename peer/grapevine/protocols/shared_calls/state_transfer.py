@@ -61,14 +61,14 @@ class StateTransfer:
         """Track the script's progress, and provide the checkpoint's state once the script starts to fast-forward."""
         if self.stored is not None:
             position, file = self.stored
-            if file and not ask.is_exact and not self.is_busy:
+            if file and not ask.is_up_to_date and not self.is_busy:
                 self.file = file
                 self.has_state = True
                 self.state_at = position
                 self.stored = (position, "")
             if ask.position > position or ask.loaded:
                 self.stored = None
-        if ask.is_exact or ask.position > self.state_at:
+        if ask.is_up_to_date or ask.position > self.state_at:
             self.has_state = False
 
     def potential_donors(self, others: Mapping[int, PeerStatus]) -> list[PeerStatus]:
@@ -79,7 +79,9 @@ class StateTransfer:
     def donors(self, others: Mapping[int, PeerStatus]) -> dict[int, PeerStatus]:
         """Return the peers that can send a state."""
         return {
-            slot: status for slot, status in others.items() if status.is_exact and slot not in self._excluded_donors
+            slot: status
+            for slot, status in others.items()
+            if status.is_up_to_date and slot not in self._excluded_donors
         }
 
     def begin(self, others: Mapping[int, PeerStatus], is_at_head: bool, now: float) -> int | None:
@@ -157,7 +159,7 @@ class StateTransfer:
         """Return the finished peers that may exit, because this peer needs neither their log nor their state."""
         donors = self.donors(others)
         can_do_without = own.has_ended or any(not each.has_ended for each in donors.values())
-        needs_state = not (own.is_exact or self.has_state)
+        needs_state = not (own.is_up_to_date or self.has_state)
 
         def is_needed(slot: int) -> bool:
             has_longer_log = others[slot].frontier > own.frontier

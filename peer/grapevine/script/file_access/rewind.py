@@ -42,13 +42,13 @@ class ScriptProgress(NamedTuple):
 
     Attributes:
         calls: The number of training forward passes so far.
-        is_exact: Whether the weights are up to date.
+        is_up_to_date: Whether the weights are up to date.
         is_member: Whether the script is still in the cluster. If not, `calls` no longer advances.
         steps: The number of optimizer steps so far.
     """
 
     calls: int = 0
-    is_exact: bool = True
+    is_up_to_date: bool = True
     is_member: bool = True
     steps: int = 0
 
@@ -330,7 +330,7 @@ class FileRewind:
     def _is_behind(self) -> bool:
         progress = self._progress()
         has_passed_alone = not progress.is_member and progress.steps > self._last_step
-        return not progress.is_exact or (progress.calls <= self._last_save and not has_passed_alone)
+        return not progress.is_up_to_date or (progress.calls <= self._last_save and not has_passed_alone)
 
     def _is_hidden(self, place: Path) -> bool:
         return self._view.get(original(place), place) is None
@@ -341,7 +341,7 @@ class FileRewind:
             return False
         key = original(place)
         is_known = (key in self._earlier or key in self._inputs) and key not in self._recreated
-        is_newer = (is_known and self._is_behind()) or (key in self._written and not self._progress().is_exact)
+        is_newer = (is_known and self._is_behind()) or (key in self._written and not self._progress().is_up_to_date)
         return is_newer and os.path.lexists(place)
 
     def _hide(self, place: Path) -> None:
@@ -415,13 +415,13 @@ class FileRewind:
             for each in created:
                 if each not in journal.created and each not in journal.backups and len(journal.created) < MAX_PATHS:
                     journal.add("created", each)
-            if is_new_folder and not progress.is_exact and self._is_writer:
+            if is_new_folder and not progress.is_up_to_date and self._is_writer:
                 journal.add("incomplete", place)
-            if is_save and progress.is_exact and (place in journal.saved or len(journal.saved) < MAX_PATHS):
+            if is_save and progress.is_up_to_date and (place in journal.saved or len(journal.saved) < MAX_PATHS):
                 journal.add("saving", place, progress.calls, progress.steps)
                 if self._is_writer:
                     self._saving[place] = progress.calls
-            if progress.is_exact:
+            if progress.is_up_to_date:
                 for each in (place, *place.parents):
                     self._written[each] = None
                     self._written.move_to_end(each)

@@ -8,7 +8,8 @@ Outputs are recorded in a replicated log. A peer that joins late or falls behind
 outputs instead of computing them, and then loads the current weights.
 
 The script reaches other peers through its daemon, a separate process that the peers of `--local` share. One peer, the leader, plans
-the shards. In identifiers, `rows` are samples, and `is_exact` means that this peer's weights are current, so it is not fast-forwarding.
+the shards. In identifiers, `rows` are samples, and `is_up_to_date` means that this peer's weights are current, so it is not
+fast-forwarding.
 
 Start with hooks.py, which intercepts forward passes. communicator.py is the interface to the protocol (protocols/shared_calls).
 """

@@ -170,7 +170,7 @@ class Communicator:
     Attributes:
         position: The position of the last event: the number of training forward passes, the number of events since the last of them,
             and one more index per level of nesting.
-        is_exact: Whether the weights are correct for this position. False during a fast-forward.
+        is_up_to_date: Whether the weights are correct for this position. False during a fast-forward.
         settings: The optimizer options, such as the learning rate, for fingerprints.
         status: The template for the next request. Other classes set some of its fields.
         on_reply: Called after each reply of the daemon.
@@ -187,7 +187,7 @@ class Communicator:
         self.profiler = Profiler(slot)
         self.drift = DriftDetector()
         self.position: Position = (0, 0)
-        self.is_exact = True
+        self.is_up_to_date = True
         self.settings: tuple[float, ...] = ()
         self.status = ScriptRequest(())
         self.on_reply: Callable[[], object] = lambda: None
@@ -317,7 +317,7 @@ class Communicator:
     def _request(self, position: Position) -> ScriptRequest:
         """Return a request for this position, with new measurements if they are due."""
         costs, totals = self.profiler.report()
-        request = self.status._replace(position=position, is_exact=self.is_exact)
+        request = self.status._replace(position=position, is_up_to_date=self.is_up_to_date)
         return (
             request if costs is None else request._replace(costs=costs, step=self.profiler.step_cost(), totals=totals)
         )
@@ -370,14 +370,14 @@ class Communicator:
             ClusterError: If this peer is fast-forwarding, and no remaining peer has the entry.
         """
         link = self.link
-        is_report_due = link.is_due(will_exchange=will_exchange and self.is_exact)
-        is_behind = not self.is_exact or link.view.head >= position
+        is_report_due = link.is_due(will_exchange=will_exchange and self.is_up_to_date)
+        is_behind = not self.is_up_to_date or link.view.head >= position
         if link.is_open and (is_report_due or (not self._has_received(position) and is_behind)):
             with self.inside():
                 self.ask("entry", position, kind=kind)
                 while link.view.state and not self._has_received(position):
                     self.ask("entry", position)
-            if not self.is_exact and not self._has_received(position):
+            if not self.is_up_to_date and not self._has_received(position):
                 raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         return link.entry(position)
 
@@ -385,10 +385,12 @@ class Communicator:
         """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
         position = self.reads_position
         number = LAST + self._num_all_reduces
-        if self.is_exact and not self._has_received(position):  # it loaded the final state of a peer that may have left
+        if self.is_up_to_date and not self._has_received(
+            position
+        ):  # it loaded the final state of a peer that may have left
             with self.inside():
                 self.ask("entry", position)
-        while not (self.is_exact or self._has_received(position)) and self.link.is_open:
+        while not (self.is_up_to_date or self._has_received(position)) and self.link.is_open:
             number = max((*position[:2], number), self.link.view.frontier)[2] + 1
             self.lookup((*position[:2], number))
         return self.link.entry(position)
@@ -413,11 +415,11 @@ class Communicator:
 
     def is_open(self, position: Position) -> bool:
         """Return whether the entry at this position is still undecided, and this peer can contribute to it."""
-        return self.link.is_open and self.is_exact and not self._has_received(position)
+        return self.link.is_open and self.is_up_to_date and not self._has_received(position)
 
     def record(self, entry: LogEntry) -> None:
         """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
-        if self.is_exact and self.link.is_open:
+        if self.is_up_to_date and self.link.is_open:
             self.link.outbox.append(encode(entry._replace(gap=self.profiler.gap())))
             is_comparison_due = time.monotonic() > self._fingerprint_sent_at + MARK_SECONDS
             if entry.fingerprint and not self.drift.has_replicated_call and is_comparison_due:
@@ -519,7 +521,7 @@ class Communicator:
 
         has_vector = False
         filled = set[int]()
-        if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
+        if self.is_open(position) or (entry is not None and self.is_up_to_date and not is_small):
             shards = reduction.shards(position) if entry is None else reduction.shards(position)._replace(division={})
             answer = self._exchange(shards, contribute, "gradients" if reduction.are_gradients else "results")
             entry = answer if isinstance(answer, LogEntry) else None
@@ -529,7 +531,7 @@ class Communicator:
                 return vector
             if len(entry.data) == 4 * reduction.size:
                 return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
-        if not (self.is_exact and computes):
+        if not (self.is_up_to_date and computes):
             return None
         self.profiler.add_recomputed({owner: rows for owner, rows in reduction.rows.items() if owner not in filled})
         reduction.fill(tuple(reduction.rows), vector)
@@ -555,7 +557,7 @@ class Communicator:
         """
         position = self.next_all_reduce_position()
         entry = self.lookup(position, will_exchange=True)
-        is_decided = entry is not None and entry.name == reduction.name and self.is_exact
+        is_decided = entry is not None and entry.name == reduction.name and self.is_up_to_date
         if not (is_decided or self.is_open(position)):
             return None
         vector = self._shared_vector(reduction)
@@ -593,7 +595,7 @@ class Communicator:
         """Return whether this peer can use a logged all-reduce. If the gradients are gone and the others are far ahead, fast-forward."""
         if entry.name != reduction.name:
             own, other = (name.partition(RATIO)[2] for name in (reduction.name, entry.name))
-            if own != other and self.is_exact and entry.name.split()[:2] == reduction.name.split()[:2]:
+            if own != other and self.is_up_to_date and entry.name.split()[:2] == reduction.name.split()[:2]:
                 self.leave(
                     "has a different value of --compress or --compress-ratio; use the same options on all peers",
                     differs=True,
@@ -647,7 +649,7 @@ class Communicator:
             fingerprint: Returns this peer's fingerprint.
             is_training: Whether the operation belongs to training rather than evaluation.
         """
-        if not self.is_exact or entry.fingerprint is None:
+        if not self.is_up_to_date or entry.fingerprint is None:
             return entry.name == name
         own = fingerprint()
         cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
@@ -708,8 +710,8 @@ class Communicator:
 
     def start_fast_forward(self) -> None:
         """Start a fast-forward, which lasts until a training state is loaded."""
-        if self.is_exact:
-            self.is_exact = False
+        if self.is_up_to_date:
+            self.is_up_to_date = False
             self.profiler.interrupt()
             self.on_fast_forward()
 
@@ -724,10 +726,10 @@ class Communicator:
         Raises:
             ClusterError: If the script can't continue alone with a correct result.
         """
-        continues_alone = is_right and self.is_exact
+        continues_alone = is_right and self.is_up_to_date
         message = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if continues_alone else ''}"
         self.profiler.set_problem(f"{why}. It has left the cluster", differs=differs)
-        last = self.status._replace(position=self.position, is_exact=False, totals=self.profiler.report()[1])
+        last = self.status._replace(position=self.position, is_up_to_date=False, totals=self.profiler.report()[1])
         self.link.ask(last, Notice(message))
         self.link.close()
         self.profiler.see(self.link.view)
@@ -746,6 +748,6 @@ class Communicator:
 
     def _on_daemon_lost(self) -> None:
         """Continue alone after the connection to the daemon is lost. Raises ClusterError during a fast-forward."""
-        if not self.is_exact:
+        if not self.is_up_to_date:
             raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         print_notice("the connection to the Grapevine daemon was lost; the script continues without the cluster")

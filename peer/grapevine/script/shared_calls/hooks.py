@@ -332,7 +332,7 @@ class TorchHooks:
             with work.communicator.inside("start waiting"):
                 work.communicator.begin(work.mark, work.name)
             work.communicator.profiler.begin()
-            if not work.communicator.is_exact:
+            if not work.communicator.is_up_to_date:
                 work.communicator.profiler.breakdown.enter("fast_forward")
 
     def _run_call(self, work: ShardableCall) -> Any:
@@ -386,7 +386,7 @@ class TorchHooks:
             self._forget_steps_without_optimizer()
             fast_forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
-            if not communicator.is_exact:
+            if not communicator.is_up_to_date:
                 return self._updates.before_step(optimizer, args, options)
             communicator.profiler.breakdown.enter("optimizer")
         return None
@@ -399,7 +399,7 @@ class TorchHooks:
             is_sharding = bool(communicator.link.view.plan.teams)
             if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
                 communicator.profiler.add("launching", time.monotonic() - self._step_began_at)
-            if communicator.is_exact:
+            if communicator.is_up_to_date:
                 communicator.profiler.breakdown.enter("script")
             self._forget_steps_without_optimizer()
             if self._begins_step(optimizer):
@@ -500,7 +500,7 @@ class TorchHooks:
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
             communicator = self.parts[0]
             loss = plain_alias(loss)
-            self._loss = fetch([loss.detach()])[0] if communicator.is_exact else loss.detach()
+            self._loss = fetch([loss.detach()])[0] if communicator.is_up_to_date else loss.detach()
             if self.has_trained and self._should_intercept():
                 log(communicator, communicator.next_position(), "loss", self._loss, is_training=True)
 

@@ -144,7 +144,7 @@ def run_forward(work: ShardableCall, position: Position) -> Any:
         with communicator.profiler.calling(work.signature, work.work):
             return _dispatch(work, position)
     except torch.OutOfMemoryError as error:
-        if not (work.is_pure and work.num_computing and communicator.is_exact and communicator.link.view.can_copy):
+        if not (work.is_pure and work.num_computing and communicator.is_up_to_date and communicator.link.view.can_copy):
             raise
         traceback.clear_frames(error.__traceback__)  # they hold the activations
         with communicator.inside():
@@ -169,14 +169,14 @@ def _dispatch(work: ShardableCall, position: Position) -> Any:
     signature = work.signature
     breakdown = communicator.profiler.breakdown
     account = replicated_account(signature)
-    bypasses = communicator.profiler.bypass.is_active and communicator.is_exact
+    bypasses = communicator.profiler.bypass.is_active and communicator.is_up_to_date
     reports_rarely = bypasses or signature.number in communicator.link.view.plan.teams
     entry = communicator.lookup(position, will_exchange=reports_rarely, kind=signature.number)
     is_bypassed = bypasses if entry is None else entry.name == work.name + BYPASSED
     if is_bypassed:
         return _bypass(work, position)
     team = communicator.link.view.plan.teams.get(signature.number)
-    if team and communicator.is_exact:
+    if team and communicator.is_up_to_date:
         with breakdown.on(breakdown.phase):
             _ = work.mark  # this waits for earlier kernels, whose time must not count for this forward pass
     if entry is not None or team:
@@ -193,7 +193,7 @@ def _dispatch(work: ShardableCall, position: Position) -> Any:
     has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
     has_own_entry = entry is not None and not has_inner_entry
     may_shard_submodules = work.can_shard_submodules and not (work.is_pure and has_own_entry)
-    if may_shard_submodules or (has_inner_entry and not communicator.is_exact):
+    if may_shard_submodules or (has_inner_entry and not communicator.is_up_to_date):
         with communicator.scope(position), breakdown.on(account):
             result = work.run_unchanged()
         return _log(work, (*position, LAST), result)
@@ -215,11 +215,11 @@ def _dispatch(work: ShardableCall, position: Position) -> Any:
     was_measured = signature.costs.replicated_rate
     signature.costs.add_replicated(work.work, seconds)
     is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
-    fingerprint = work.mark if is_marked and work.is_training and communicator.is_exact else None
+    fingerprint = work.mark if is_marked and work.is_training and communicator.is_up_to_date else None
     communicator.record(LogEntry(position, work.name, fingerprint, seconds=seconds, data=join([data])))
     communicator.drift.record_replicated_call()
     # Report the first measurement immediately, so that the plan arrives before the next forward pass.
-    if signature.costs.replicated_rate and not was_measured and communicator.is_exact:
+    if signature.costs.replicated_rate and not was_measured and communicator.is_up_to_date:
         communicator.profiler.report_at_once()
         with communicator.inside():
             communicator.ask("", (*position, 0))
@@ -304,7 +304,7 @@ def _result_from_entry(work: ShardableCall, entry: LogEntry) -> Any:
     communicator = work.communicator
     costs = work.signature.costs
     may_skip = communicator.link.view.may_skip and entry.fingerprint is not None
-    if not work.is_pure or (communicator.is_exact and not entry.division and not may_skip):
+    if not work.is_pure or (communicator.is_up_to_date and not entry.division and not may_skip):
         return MISSING
     if not communicator.accepts(entry, work.name, lambda: work.mark, is_training=work.is_training):
         return MISSING
@@ -316,13 +316,13 @@ def _result_from_entry(work: ShardableCall, entry: LogEntry) -> Any:
     if result is not MISSING:
         communicator.profiler.add_rows(0, work.rows, is_training=work.is_training)
         has_own_shard = communicator.slot in entry.sources.values()
-        if has_own_shard and communicator.is_exact:
+        if has_own_shard and communicator.is_up_to_date:
             costs.call_timer.add("shared", work.work)
         else:
             costs.call_timer.add("logged" if entry.division else "skipped", work.work)
         if not has_own_shard:
             communicator.profiler.add_remote_pass(work.signature, work.work)
-        if entry.division and communicator.is_exact:
+        if entry.division and communicator.is_up_to_date:
             communicator.profiler.add_sharded(work.signature)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared += 1

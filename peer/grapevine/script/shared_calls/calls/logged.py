@@ -31,7 +31,7 @@ def _tensors(result: Any) -> list[Tensor]:
 
 def log(communicator: Communicator, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
     """Log a result and return it. A fast-forwarding peer instead overwrites the result with the logged values."""
-    if communicator.is_exact:
+    if communicator.is_up_to_date:
         communicator.record(LogEntry(position, name, data=join([_pack(result, is_training=is_training)])))
     else:
         entry = communicator.lookup(position)

@@ -182,7 +182,7 @@ class ModuleCall(ShardableCall):
     @property
     def _is_over_budget(self) -> bool:
         """Whether the time budget for checks is overdrawn. This peer then vetoes a pass that needs one, so all peers replicate it."""
-        return self.communicator.is_exact and not (
+        return self.communicator.is_up_to_date and not (
             self.communicator.budget.allows(time.monotonic()) or self._repeats_shards
         )
 
@@ -206,7 +206,7 @@ class ModuleCall(ShardableCall):
             watch = None if sharding_spec.obstacle else StateWatcher(list(self._module.modules()))
         seconds = time.monotonic() - began
         costs = signature.costs
-        if self.communicator.is_exact and not is_free:  # a fast-forward runs the checks of many steps in a burst
+        if self.communicator.is_up_to_date and not is_free:  # a fast-forward runs the checks of many steps in a burst
             self.communicator.budget.spend(seconds)
         is_same = sharding_spec.shards_like(before)
         if is_same and before is not None:
@@ -508,7 +508,7 @@ class ModuleCall(ShardableCall):
             The module's result, or `MISSING` if the outputs are invalid, incomplete or inconsistent.
         """
         form = self._spec.form
-        is_exact = self.communicator.is_exact
+        is_up_to_date = self.communicator.is_up_to_date
         is_sharded = bool(sources) or len(shard_ranges) > 1
         try:
             unpacked = [unpack(each) for each in data]
@@ -531,7 +531,7 @@ class ModuleCall(ShardableCall):
             return MISSING
         columns = list(zip(*(results for results, _ in unpacked), strict=True))
         if any(each.travels and each.value is None for column in columns for each in column):
-            if is_exact:
+            if is_up_to_date:
                 return MISSING
             self.communicator.has_zeros = True
         if not all(_can_merge(column, shard_ranges) for column in columns):

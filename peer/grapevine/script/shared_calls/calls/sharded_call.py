@@ -101,7 +101,7 @@ class ShardedCall:
         self.pieces = pieces
         self._pass = _BackwardState(-1)
         self.large_results: list[weakref.ref[Any]] = []
-        self.was_exact = communicator.is_exact
+        self.was_exact = communicator.is_up_to_date
         self._pending = pending
         self._shard_sizes: ShardSizes = {}
         for rows, peer in sorted(sources.items(), key=lambda pair: pair[1]):
@@ -155,10 +155,10 @@ class ShardedCall:
                         lambda peers, vector: write(self._shards_of(peers), vector),
                     )
                 )
-                if self.communicator.is_exact:
+                if self.communicator.is_up_to_date:
                     self.signature.costs.num_exchanges += 1
                     self.signature.costs.result_bytes += 4 * sum(sizes)
-            elif self.communicator.is_exact:
+            elif self.communicator.is_up_to_date:
                 total = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
                 write(self.pieces, total)
             else:
@@ -196,7 +196,7 @@ class ShardedCall:
         ):
             return None
         self.signature.is_whole = True
-        if not self.communicator.is_exact:
+        if not self.communicator.is_up_to_date:
             return 0 * value
         with self.communicator.inside("shards again"):
             with torch.enable_grad():
@@ -234,8 +234,8 @@ class ShardedCall:
         if not grad_outputs:
             return [None] * (len(inputs) + len(trained))
         # The script can register hooks after the forward pass.
-        if self.signature.is_whole or not self.sources or (communicator.is_exact and has_hooks((), trained)):
-            if communicator.is_exact:
+        if self.signature.is_whole or not self.sources or (communicator.is_up_to_date and has_hooks((), trained)):
+            if communicator.is_up_to_date:
                 with communicator.inside("shards again"):
                     self._recompute_all_shards(inputs, current_pass)
                     return self._differentiate(current_pass, current_pass.aliases, retain_graph=False)
@@ -245,7 +245,7 @@ class ShardedCall:
                 self._pending.add_zeros(trained)
             return [*(_expanded_zeros(each) if is_ordinary else 0 * each for each in inputs), *[None] * len(trained)]
         # The log of a restarted peer lists the shards of its previous process. A fast-forward does not recompute them.
-        own = self._shards_of([communicator.slot]) if communicator.is_exact else []
+        own = self._shards_of([communicator.slot]) if communicator.is_up_to_date else []
         found: dict[range, list[Tensor | None]] = {}
 
         def compute() -> None:
@@ -403,7 +403,7 @@ class _CallNode(torch.autograd.Function):
         with call.timed():
             gradients = call.backward(inputs)
             num_edges = len(context.needs_input_grad) - 2
-        if len(gradients) > num_edges and call.communicator.is_exact and backward_reaches_all_leaves():
+        if len(gradients) > num_edges and call.communicator.is_up_to_date and backward_reaches_all_leaves():
             # The script built this graph during a fast-forward, so only the first parameter has an edge.
             with torch.enable_grad():
                 backward(call.shards.trained[1:], gradients[num_edges:])

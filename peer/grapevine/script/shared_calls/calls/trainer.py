@@ -224,7 +224,7 @@ class TrainerStep(ShardableCall):
                     gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
 
         if sources:
-            if self.communicator.is_exact:
+            if self.communicator.is_up_to_date:
                 add(self.communicator.slot, self._pending.own)
             counts = {
                 peer: sum(len(rows) for rows in sources if sources[rows] == peer) for peer in sorted(sources.values())

@@ -76,7 +76,7 @@ class CheckScheduler:
         )
         seconds = self._needed_seconds(signature, is_training=is_training, may_overdraw=may_overdraw)
         # A checkpoint without decisions is from a version that ran all checks at once.
-        proposal = not communicator.is_exact or communicator.budget.allows(time.monotonic(), seconds)
+        proposal = not communicator.is_up_to_date or communicator.budget.allows(time.monotonic(), seconds)
         is_admitted = communicator.agree(f"check {signature.number}", proposal=proposal)
         if is_queued and not is_admitted:
             self._refused_at[is_new] = call

@@ -133,7 +133,7 @@ class BatchSkipper:
     @property
     def is_skipping(self) -> bool:
         """Whether the script is in a fast-forward that has skipped a batch."""
-        return not self.communicator.is_exact and self._skipped_after == self.communicator.status.loaded
+        return not self.communicator.is_up_to_date and self._skipped_after == self.communicator.status.loaded
 
     @property
     def is_behind(self) -> bool:
@@ -152,7 +152,7 @@ class BatchSkipper:
         self._logged = None
         if self.communicator.position[0] < 3 and self.is_behind:
             self._has_started_late = True
-        if self.communicator.is_exact:
+        if self.communicator.is_up_to_date:
             self._patches.close()
 
     def find(self, history: LoaderHistory, key: int) -> LoadedBatch | None:
@@ -161,7 +161,7 @@ class BatchSkipper:
         if not self.is_behind or self._refusal(history):
             return None
         if self._logged is None:
-            if not communicator.is_exact:
+            if not communicator.is_up_to_date:
                 communicator.lookup_reads()  # waits until the log reaches the next event
             self._logged = _unpack(communicator.link.entry(communicator.batches_position))
         found = self._logged.get(key)
@@ -213,7 +213,7 @@ class BatchSkipper:
     def would_skip(self, history: LoaderHistory) -> bool:
         """Return whether the logged batches of a loader are skipped now, apart from the checks."""
         view = self.communicator.link.view
-        if history.classes is None or (self.communicator.is_exact and not view.can_follow):
+        if history.classes is None or (self.communicator.is_up_to_date and not view.can_follow):
             return False
         if not (self.is_skipping or self._can_restart()):
             return False

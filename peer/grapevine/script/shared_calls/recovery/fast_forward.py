@@ -104,7 +104,7 @@ class FastForward:
         self.modules = WeakRegistry[nn.Module]()
         self.scalers = WeakRegistry[GradScaler]()
         self.has_all_weights = True
-        self.reads = TensorReadLog(communicator, lambda: not communicator.is_exact or self._follows_end)
+        self.reads = TensorReadLog(communicator, lambda: not communicator.is_up_to_date or self._follows_end)
         communicator.before_event.append(self.reads.flush)
         self._communicator = communicator
         self._variables: Variables | None = None
@@ -124,7 +124,7 @@ class FastForward:
     def failure(self) -> ClusterError | None:
         """The error to report if the script ends now without the trained weights, or None."""
         communicator = self._communicator
-        if communicator.failure is not None or communicator.is_exact:
+        if communicator.failure is not None or communicator.is_up_to_date:
             return communicator.failure
         if communicator.link.view.can_resume and self._state is not None:
             return ClusterError(PREMATURE.format(communicator.profiler.steps, self._state["steps"]), ExitCode.CONFIG)
@@ -139,7 +139,7 @@ class FastForward:
         """Whether this peer is fast-forwarding and will not load a state soon."""
         communicator = self._communicator
         end = communicator.link.view.head if self._state is None else self._state["position"]
-        return not communicator.is_exact and end > (communicator.position[0] + NEAR_CALLS,)
+        return not communicator.is_up_to_date and end > (communicator.position[0] + NEAR_CALLS,)
 
     # events
 
@@ -193,14 +193,14 @@ class FastForward:
         self._follows_end = False
         repair_drift(communicator, self.training, optimizer)
         position = communicator.next_position()
-        if not communicator.is_exact:
+        if not communicator.is_up_to_date:
             # Wait, because this may be the last step, and the code after the training loop needs the trained weights.
             while self._has_no_state(position) and communicator.link.view.stepped <= position:
                 communicator.ask("step", position)
                 if not communicator.link.view.state:
                     break
             self._load_if_due(position)
-        if communicator.is_exact:
+        if communicator.is_up_to_date:
             communicator.settings = settings_of(optimizer.param_groups)
             communicator.status = communicator.status._replace(stepped=position)
             self._versions = _versions(self.optimizers.alive())
@@ -213,7 +213,7 @@ class FastForward:
         """Save or load the state before a forward pass, if the script has no optimizer whose steps could trigger that."""
         self.renew()
         if is_between_passes and not self.optimizers.all():
-            if self._communicator.is_exact:
+            if self._communicator.is_up_to_date:
                 self._save_if_due(position)
             else:
                 if self._has_no_state(position):
@@ -237,7 +237,7 @@ class FastForward:
             communicator.ask("end", end)
         while communicator.link.view.save_after is not None:
             optimizers = self.optimizers.alive()
-            is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and communicator.is_exact
+            is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and communicator.is_up_to_date
             if is_unchanged:
                 offer, file = self._save(communicator.status.stepped, is_final=True)
             else:
@@ -253,7 +253,7 @@ class FastForward:
             return
         scope.has_grown = False
         communicator = self._communicator
-        if communicator.is_exact and communicator.status.loaded and communicator.link.view.has_original_donor:
+        if communicator.is_up_to_date and communicator.status.loaded and communicator.link.view.has_original_donor:
             communicator.drift.is_copying = True
             communicator.start_fast_forward()
 
@@ -309,7 +309,7 @@ class FastForward:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise ClusterError(f"{STATE_MISMATCH}: {error!r}", ExitCode.REFUSED) from None
-        communicator.is_exact = True
+        communicator.is_up_to_date = True
         communicator.status = communicator.status._replace(loaded=position, lead=0)
         self._follows_end = state["is_final"]
         communicator.has_zeros = False

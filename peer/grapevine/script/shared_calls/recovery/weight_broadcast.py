@@ -32,7 +32,7 @@ def repair_drift(communicator: Communicator, training: TrainingObjects, stepped:
     drift = communicator.drift
     source = drift.source
     drift.source = None
-    if not (communicator.is_exact and communicator.link.is_open):
+    if not (communicator.is_up_to_date and communicator.link.is_open):
         return
     optimizers = [each for each in training.optimizers if each is not None]
     drift.record_step(parameters_of(stepped), len(optimizers))

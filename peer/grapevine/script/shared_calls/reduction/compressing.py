@@ -165,9 +165,9 @@ class GradientCompressor:
                     for each, flag in zip(layout.parameters, vector[second:].tolist(), strict=True)
                 ]
                 codec.read_second(upload(vector, device), targets, is_finite=math.isfinite(vector.sum()))
-        self._lost_at = communicator.position if vector is None and communicator.is_exact else ()
+        self._lost_at = communicator.position if vector is None and communicator.is_up_to_date else ()
         if vector is None:
-            if not communicator.is_exact:
+            if not communicator.is_up_to_date:
                 return False
             communicator.drift.record_replicated_call()  # if other peers received the result, the weights are resynchronized silently
             communicator.profiler.add_recomputed(

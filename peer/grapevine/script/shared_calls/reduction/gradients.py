@@ -151,7 +151,7 @@ class PendingGradients:
         if backward.parameters:
             self._streaming.num_passes += 1
         may_stream = may_stream and not communicator.ratio and self._streaming.is_last_pass(device)
-        if not communicator.is_exact:
+        if not communicator.is_up_to_date:
             if backward.parameters:
                 self.add(backward)
                 if may_stream and backward.signature.costs.trained_bytes > STREAMED_BYTES:
@@ -225,7 +225,7 @@ class PendingGradients:
         """All-reduce immediately if the script could read the gradients without being intercepted."""
         if not self._passes:
             return
-        if self.is_eager or (self._communicator.is_exact and _are_held(self._passes[-1].parameters)):
+        if self.is_eager or (self._communicator.is_up_to_date and _are_held(self._passes[-1].parameters)):
             self.all_reduce()
 
     def limit(self) -> None:
@@ -247,7 +247,7 @@ class PendingGradients:
         if not self._passes:
             return
         communicator = self._communicator
-        if not communicator.is_exact:
+        if not communicator.is_up_to_date:
             self._skip_all_reduce()
             return
         largest = max((one.signature.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
