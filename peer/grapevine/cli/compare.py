@@ -24,7 +24,7 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.live import headline
 from grapevine.monitoring.terminal.table import Screen
 from grapevine.options.config import Config, choices
-from grapevine.options.plug_ins import is_plug_in
+from grapevine.options.plug_ins import is_class_spec
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.suggestion import suggest
 
@@ -49,7 +49,7 @@ def run_comparison(
         if not given:
             raise ConfigError(f"--{option}s: name at least one: {', '.join(valid)}")
         for name in given:
-            if name not in valid and not (option == "algorithm" and is_plug_in(name)):
+            if name not in valid and not (option == "algorithm" and is_class_spec(name)):
                 raise ConfigError(f"--{option}s: unknown {option} {name!r}; {suggest(name, valid)}")
     for first, second in combinations(algorithms, 2):
         if short_name(first) == short_name(second):

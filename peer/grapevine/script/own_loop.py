@@ -152,6 +152,13 @@ def join(
     arguments = [[address] if isinstance(address, str) else list(address), config, options]
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
+    return _start(arguments, models, optimizers, began_at)
+
+
+def _start(
+    arguments: Sequence[object], models: list[nn.Module], optimizers: list[Optimizer], began_at: float
+) -> Cluster:
+    """Start the daemon with these arguments, and return the active cluster. Raises ClusterError."""
     daemon = subprocess.Popen(
         command("grapevine.launch.sessions.loop_daemon", json.dumps(arguments, default=str), *sys.argv[:1]),
         stdin=subprocess.DEVNULL,

@@ -109,7 +109,7 @@ class Task(ABC):
             not select samples. With workers, the random numbers that a dataset draws depend on the number of workers.
 
     Example:
-        Save this as `signs.py`, and run `grapevine up --task signs:Signs --peers 2 --max-rounds 100`.
+        Save this as the module `signs`, and run `grapevine up --task signs:Signs --peers 2 --max-rounds 100`.
 
         ```python
         import torch

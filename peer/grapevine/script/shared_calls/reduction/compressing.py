@@ -31,7 +31,7 @@ from grapevine.script.shared_calls.tensors.call_context import Precision
 #: Error-feedback residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
 MAX_AGE: Final = 32
 #: The flag for a missed result, sent as `Fingerprint.weights` in the second all-reduce. The two values differ enough to be a mismatch, but
-#: so little that drift.py treats it as numerical drift, and the weights are resynchronized without a warning.
+#: so little that shared_calls/drift.py treats it as numerical drift, and the weights are resynchronized without a warning.
 IN_SYNC: Final = (1.0,)
 AFTER_LOST_SUM: Final = (1.0 + 2 * TOLERANCE,)
 
@@ -154,9 +154,8 @@ class GradientCompressor:
             else:
                 codec.read_first(vector, device, upload)
                 # The checksum keeps peers with different first results out of the same second all-reduce.
-                vector, has_own = exchange(
-                    crc32(vector.numpy().data), codec.write_second, second, len(layout.parameters)
-                )
+                checksum = crc32(vector.numpy().data)
+                vector, has_own = exchange(checksum, codec.write_second, second, len(layout.parameters))
             if vector is not None:
                 if not has_own:
                     codec.unload()
@@ -167,15 +166,28 @@ class GradientCompressor:
                 codec.read_second(upload(vector, device), targets, is_finite=math.isfinite(vector.sum()))
         self._lost_at = communicator.position if vector is None and communicator.is_up_to_date else ()
         if vector is None:
-            if not communicator.is_up_to_date:
-                return False
-            communicator.drift.record_replicated_call()  # if other peers received the result, the weights are resynchronized silently
-            communicator.profiler.add_recomputed(
-                {owner: rows for owner, rows in uncompressed.rows.items() if owner not in loaded}
-            )
-            compute([*uncompressed.rows])
-            targets = [*map(gradients.get, layout.parameters)]
+            return self._compute_locally(uncompressed, layout, gradients, compute, loaded)
         _add_to_grad(layout.parameters, targets)
+        return True
+
+    def _compute_locally(
+        self,
+        request: AllReduceRequest,
+        layout: GradientLayout,
+        gradients: Gradients,
+        compute: Callable[[Sequence[int]], object],
+        computed: set[int],
+    ) -> bool:
+        """Add the exact gradients of all shards to `.grad`, after a lost all-reduce. Return False if this peer is fast-forwarding."""
+        communicator = self._communicator
+        if not communicator.is_up_to_date:
+            return False
+        communicator.drift.record_replicated_call()  # if other peers received the result, the weights are resynchronized silently
+        communicator.profiler.add_recomputed(
+            {owner: rows for owner, rows in request.rows.items() if owner not in computed}
+        )
+        compute([*request.rows])
+        _add_to_grad(layout.parameters, [*map(gradients.get, layout.parameters)])
         return True
 
     def _fingerprint(self, uncompressed: AllReduceRequest) -> Fingerprint:
