@@ -101,7 +101,7 @@ def test_the_gain_of_shared_calls_does_not_count_the_upload_of_a_sum_as_work(mac
 def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) -> None:
     outputs = run_two(machine, tmp_path, "--local-steps", "2", TRAIN, "steps=8", "sample=0.005", "default_device")
     assert printed("weights", outputs[0]) == printed("weights", outputs[1])
-    assert "2 machines" in outputs[0]
+    assert "2 peers: " in outputs[0]
 
 
 def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:

@@ -227,7 +227,7 @@ def test_the_command_of_the_guide_works_on_hosts_that_accept_only_ssh(lab: Lab, 
     done = lab.start(guide_commands("run --hosts").replace("train.py", "--min-peers 3 train.py --epochs 3")).finish()
     expected.check(done, lab.project)
     assert "they connect through ssh" in done.err
-    assert "3 machines" in done.err
+    assert "3 peers: " in done.err
     assert not lab.leftovers()
 
 
@@ -270,7 +270,7 @@ def test_without_port_forwarding_one_host_must_be_reachable_at_its_host_name(lab
     lab.start("iptables -I INPUT -m conntrack --ctstate DNAT -j ACCEPT", on="bob").finish()
     done = lab.start(command).finish()
     expected.check(done, lab.project)
-    assert "2 machines" in done.err
+    assert "2 peers: " in done.err
 
 
 def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:
@@ -395,7 +395,7 @@ def test_the_slurm_command_of_the_guide_has_the_result_of_python(lab: Lab, expec
     lab.start_slurm()
     done = lab.start(guide_commands("srun")).finish()
     expected.check(done, lab.project)
-    assert "3 machines" in done.err
+    assert "3 peers: " in done.err
     assert not [*(lab.folder / "state/grapevine/slurm").iterdir()]
 
 
@@ -405,7 +405,7 @@ def test_a_batch_job_with_several_tasks_on_a_node(lab: Lab, expected: Expected) 
     job = "sbatch --wait --nodes 2 --ntasks 3 -o ../out -e ../err --wrap 'srun grapevine run train.py --epochs 3' >/dev/null"
     done = lab.start(f"{job}; cat ../out; cat ../err >&2").finish()
     expected.check(done, lab.project)
-    assert "3 machines" in done.err
+    assert "3 peers: " in done.err
 
 
 @needs_slurm
@@ -419,7 +419,7 @@ def test_only_srun_in_an_interactive_shell_makes_a_cluster(shell: str, lab: Lab,
     terminal = f"python -c 'import pty, sys; pty.spawn(sys.argv[1:])' {shell} <../typed >../screen"
     done = lab.start(f"SHELL=/bin/sh {terminal}; cat ../out || cat ../screen; cat ../err >&2").finish()
     expected.check(done, lab.project)
-    assert "3 machines" in done.err
+    assert "3 peers: " in done.err
     assert "waiting" not in (lab.project.parent / "alone").read_text()
 
 

@@ -70,7 +70,7 @@ def test_fresh_hosts_train_after_the_command_of_the_guide(tmp_path_factory: pyte
             run = lab.start(command.replace("train.py", "--min-peers 3 train.py --epochs 3"))
             run.process.wait()
             expected.check(run.finish(), lab.project)
-            assert "3 machines" in run.err
+            assert "3 peers: " in run.err
             assert len(re.findall(r"installing \d+ packages in", run.err)) == 2, run.err
             assert re.search(r"\d+ of \d+ packages", run.err)
             assert {path.name for path in lab.home("alice").glob("*/*")} == {"grapevine-environments"}

@@ -77,7 +77,7 @@ def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
         "script_process",
         "shared_calls/recovery/fast_forward",
         "shared_calls/recovery/progress_bar",
-        "shared_calls/exchanges",
+        "shared_calls/communicator",
         "gossip/gossip_loop",
     ):
         for node in ast.walk(ast.parse(Path(grapevine.script.__file__).parent.joinpath(f"{name}.py").read_text())):
