@@ -88,7 +88,7 @@ def _show_varying(schedule: VaryingSchedule, console: Console, *, as_json: bool,
     facts = describe_varying(schedule, rounds if schedule.period is None else schedule.period)
     is_exact = True
     if isinstance(schedule, PeriodicSchedule) and is_plug_in(schedule.name):
-        is_exact = abs(consensus_error(schedule.num_peers, schedule.rounds)).max() < TOLERANCE
+        is_exact = bool(abs(consensus_error(schedule.num_peers, schedule.rounds)).max() < TOLERANCE)
     if not is_exact:
         facts["rounds_to_consensus"] = None
     if as_json:
