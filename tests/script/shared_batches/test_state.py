@@ -182,9 +182,7 @@ def test_the_objects_in_the_state_of_an_optimizer_are_copied() -> None:
 def test_an_unknown_state_of_an_optimizer_is_reported() -> None:
     training = Training(Unknown)
     training.step(0)
-    with pytest.raises(
-        StateError, match="the state of Unknown contains an object of the type lock, which other peers"
-    ):
+    with pytest.raises(StateError, match="the state of Unknown contains an object of the type lock, which other peers"):
         training.gradients.state()
 
 
