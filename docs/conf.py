@@ -53,7 +53,7 @@ NAVIGATION = {
         "exit-codes",
         "glossary",
     ],
-    "Contributing": ["architecture", "add-an-algorithm", "benchmarks"],
+    "Contributing": ["architecture", "add-an-algorithm", "benchmarks", "studies"],
 }
 
 

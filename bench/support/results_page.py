@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGES = ROOT / "docs" / "reference" / "results.md", ROOT / "bench" / "studies.md"
+PAGES = ROOT / "docs" / "reference" / "results.md", ROOT / "docs" / "contributing" / "studies.md"
 
 
 def insert(name: str, text: str) -> None:
