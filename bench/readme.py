@@ -36,7 +36,6 @@ ROWS = {
     "forecast.py, `--local 2`": (f"grapevine run --local 2 {FORECAST}", LOSS),
     "forecast.py, two machines, one is killed": (lines_with(f"--join .*{FORECAST}"), LOSS),
     "sites.py, the largest site alone": ("python examples/sites.py --site 0", ACCURACY),
-    "sites.py, four sites": (lines_with("sites.py --site"), ACCURACY),
     "`dpsgd --closing barrier`": (f"{DPSGD} --closing barrier", TARGET),
     "`dpsgd`": (DPSGD, TARGET),
     "`matcha --closing barrier`": (f"{MATCHA} --closing barrier", TARGET),
