@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -21,15 +22,15 @@ from tests.script.machines import Start
 
 
 @contextmanager
-def redirected(descriptor: int, number: int = 0) -> Iterator[None]:
-    """Move a descriptor to a standard stream inside a `with` block."""
-    old = os.dup(number)
-    os.dup2(descriptor, number)
+def redirected(descriptor: int) -> Iterator[None]:
+    """Move a descriptor to standard input inside a `with` block."""
+    old = os.dup(0)
+    os.dup2(descriptor, 0)
     os.close(descriptor)
     try:
         yield
     finally:
-        os.dup2(old, number)
+        os.dup2(old, 0)
         os.close(old)
 
 
@@ -136,18 +137,29 @@ def test_a_worker_gets_only_inherited_descriptors() -> None:
         assert named_descriptors(words) == [pipe.fileno()]
 
 
-def test_a_terminal_reaches_each_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It can go on after Ctrl-D."""
+ON_A_TERMINAL = """
+import readline, sys
+from grapevine.script.standard_input import common_input
+for is_first in (True, False):
+    with common_input("input", ".", is_first=is_first):
+        print([sys.stdin.read(), input("Replace? ")], file=sys.stderr)
+"""
+
+
+@pytest.mark.processes
+def test_a_terminal_reaches_each_worker(tmp_path: Path) -> None:
+    """Input continues after Ctrl-D. This needs a new process, because editline binds to the terminal when it is imported."""
     keyboard, terminal = os.openpty()
     os.write(keyboard, b"some text\n\x04yes\n")
-    with redirected(os.dup(terminal)), redirected(terminal, 1), open(1, "w", closefd=False) as stdout:
-        monkeypatch.setattr(sys, "stdout", stdout)
-        for is_first in (True, False):
-            with common_input(str(tmp_path / "input"), str(tmp_path), is_first=is_first):
-                assert sys.stdin.read() == "some text\n"
-                assert input("Replace? ") == "yes"
-        monkeypatch.undo()
-    os.close(keyboard)
+    command = [sys.executable, "-c", ON_A_TERMINAL]
+    try:
+        done = subprocess.run(
+            command, stdin=terminal, stdout=terminal, stderr=subprocess.PIPE, text=True, cwd=tmp_path, timeout=120
+        )
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+    assert done.stderr.splitlines() == [str(["some text\n", "yes"])] * 2
 
 
 def test_each_worker_has_its_own_position_in_a_file(tmp_path: Path) -> None:
