@@ -94,6 +94,29 @@ def test_calls_that_only_build_a_model_are_no_steps(uses_backward: bool) -> None
         assert exchanges.profiler.steps == 5
 
 
+def test_layers_that_are_called_one_after_another_are_one_step() -> None:
+    with imagined() as communicator:
+        layers = [nn.Linear(4, 4) for _ in range(6)]
+        for step in range(1, 4):
+            for layer in layers:
+                layer(torch.randn(2, 4))
+            assert communicator.profiler.steps == step
+
+
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_a_prediction_after_the_training_is_not_a_step(has_optimizer: bool) -> None:
+    with imagined() as communicator:
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for _ in range(5):
+            model(torch.randn(6, 4)).sum().backward()
+            if has_optimizer:
+                optimizer.step()
+        del optimizer
+        model(torch.randn(6, 4))
+    assert communicator.profiler.steps == 5
+
+
 @pytest.mark.parametrize("num_passes", [1, 3])
 def test_steps_count_if_the_first_forward_pass_runs_in_a_closure(num_passes: int) -> None:
     with imagined() as exchanges:

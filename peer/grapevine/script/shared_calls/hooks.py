@@ -151,6 +151,7 @@ class TorchHooks:
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
+            patches.callback(self._forget_step_without_backward)
             patches.callback(self._group.close)
             if self._network is not None:
                 patches.callback(self._network.close)
@@ -346,20 +347,33 @@ class TorchHooks:
             self._unread.before_training_call()
         position = communicator.next_position(is_training=work.is_training)
         if work.is_training and not fast_forward.optimizers.all() and not communicator.is_nested:
-            self._begin_step_without_optimizer()
+            self._begin_step_without_optimizer(work.signature)
         fast_forward.before_call(position, is_between_passes=not pending)
         return run_forward(work, position)
 
     # Backward passes and optimizer steps
 
-    def _begin_step_without_optimizer(self) -> None:
-        """Count a training forward pass as a step, unless the script uses `backward` and did not call it since the last step."""
-        if self._has_pass is not False:
-            profiler = self.parts[0].profiler
+    def _begin_step_without_optimizer(self, signature: CallSignature) -> None:
+        """Count a new step if this is the first training forward pass after `backward`.
+
+        Until the script calls `backward`, a step ends when one of its modules is called again. So the layers that a framework calls once
+        to build its model are not timed as steps.
+        """
+        profiler = self.parts[0].profiler
+        if self._has_pass is None:
+            is_repeated = signature.costs.num_calls > 1 and signature.last_step == profiler.steps
+            begins_step = is_repeated or not profiler.steps
+        else:
+            begins_step = self._has_pass
+            self._has_pass = False
+        if begins_step:
             profiler.steps += 1
             profiler.step()
-        if self._has_pass:
-            self._has_pass = False
+
+    def _forget_step_without_backward(self) -> None:
+        """Do not count the forward passes after the script's last `backward` as a step."""
+        if self._has_pass is False and not self.parts[2].optimizers.all():
+            self.parts[0].profiler.steps -= 1
 
     def _forget_steps_without_optimizer(self) -> None:
         """Count only optimizer steps. If the first forward pass runs in a closure, as in Lightning, `_before_step` misses that step."""
