@@ -247,6 +247,37 @@ def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
     assert "Net can't be sharded" in line
 
 
+@pytest.mark.parametrize(("obstacle", "advice"), [("", "a longer run"), (ARGUMENTS, "Net can't be sharded")])
+def test_a_longer_run_is_advised_only_for_a_shardable_model(clock: SimpleNamespace, obstacle: str, advice: str) -> None:
+    profiler = started(kind_of(1, "Net", obstacle))
+    make_step(profiler, clock, {"trials": 5, "whole 1": 3})
+    assert advice in profiler.reason()
+
+
+@pytest.mark.parametrize("account", ["whole 1", "link gradients"])
+def test_the_diagnosis_does_not_compare_all_pairs_of_layers(clock: SimpleNamespace, account: str) -> None:
+    """It runs five times per second, and a detector has hundreds of call signatures."""
+    compare = Mock(return_value=True)
+    label = type("Label", (str,), {"__eq__": compare})("Conv")
+    signatures = [kind_of(number, label, ARGUMENTS) for number in range(1, 301)]
+    signatures[0].costs.trained_bytes = 10**8
+    profiler = started(*signatures)
+    make_step(profiler, clock, {account: 3})
+    assert profiler.reason()
+    assert compare.call_count < 10 * len(signatures)
+
+
+def test_the_overhead_of_the_first_sharded_step_causes_no_advice(
+    clock: SimpleNamespace, capsys: pytest.CaptureFixture[str]
+) -> None:
+    profiler = started(kind_of(1, "Net"))
+    for seconds in ({"whole 1": 30.0}, {"shards": 15.0, "sharing": 10.0}, *[{"shards": 15.0}] * 5):
+        profiler.add("alone", 2 * seconds.get("shards", 0))
+        make_step(profiler, clock, seconds)
+        profiler.see(DaemonReply(num_machines=2))
+    assert not capsys.readouterr().err
+
+
 def test_the_share_counts_time_if_only_a_small_module_is_sharded(clock: SimpleNamespace) -> None:
     outer, inner = kind_of(1, "Net", ARGUMENTS), kind_of(2, "Head")
     gain, inner.costs.num_shared = started(outer, inner), 1

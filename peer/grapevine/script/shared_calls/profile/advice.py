@@ -129,8 +129,11 @@ class BottleneckAnalysis(NamedTuple):
         """Return the time category with the largest possible saving. `whole` is the signature with the most replicated time."""
         savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
         savings["shards"] -= self.sums["alone"] / self.num_machines
+        is_replicated = parts["whole"] > parts["shards"]
+        if is_replicated and self._diagnose_replication(self._checked_variant(whole)) in ("whole", "norm", "rows"):
+            del savings["trials"]  # a longer run would not help
         # Batches too small for the default engine are also too small for --split loader. Very short steps benefit from neither.
-        is_small = parts["whole"] > parts["shards"] and self._diagnose_replication(whole) in ("norm", "rows")
+        is_small = is_replicated and self._diagnose_replication(whole) in ("norm", "rows")
         if is_small or self._has_short_steps:
             others = savings | {"script": 0.0, "optimizer": 0.0}
             savings = others if max(others.values()) >= MIN_PART * self.sums["all"] else savings
@@ -150,7 +153,7 @@ class BottleneckAnalysis(NamedTuple):
             results=costs.result_bytes / max(costs.num_shared, 1) / 1e6,
             gradients=costs.trained_bytes / 1e6,
             slowdown=1 / costs.efficiency,
-            fewer_bytes=self._all_reduce_advice(signature),
+            fewer_bytes=self._all_reduce_advice(signature) if name == "gradients" else "",
             loading=self._loading_advice(),
             split="use --split loader" if self.sums["loader"] else "split each batch with grapevine.part",
             round_trip=1000 * self.round_trip,
@@ -229,8 +232,9 @@ class BottleneckAnalysis(NamedTuple):
         """Return the fix for a slow all-reduce: `--compress` with its estimated speedup if that helps, and otherwise larger batches."""
         sums = self.sums
         saved = self.sums["link gradients"] * (1 - signature.compressed)
+        limited = [each for each in self.signatures if self.plan.obstacles.get(each.number) == "gradients"]
         for account in {
-            replicated_account(each) for each in self.signatures if self._diagnose_replication(each) == "gradients"
+            replicated_account(each) for each in limited if self._diagnose_replication(each) == "gradients"
         }:
             saved += sums[account] * (1 - 1 / self.num_machines)
         gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)

@@ -287,13 +287,15 @@ class Profiler:
             self._advise(now)
 
     def _advise(self, now: float) -> None:
-        """Print once why the speedup is poor. The first step and a phase dominated by checks are ignored as unrepresentative."""
+        """Print once why the speedup is poor. The first step and the warm-up after it are ignored as unrepresentative."""
         sums = _increase(self._at_first, self._at_step)
         self._advise_at = now + COSTS_SECONDS
         if sums["all"] > (ADVICE_SECONDS if sums["steps"] >= ADVICE_STEPS else LONG_ADVICE_SECONDS):
             limit, reason = self._bottleneck(sums)
-            self._advise_at = now + ADVICE_SECONDS if limit == "trials" else math.inf
-            if reason and limit != "trials":
+            # The first sharded steps allocate buffers, which looks like the overhead of short forward passes.
+            is_warm_up = limit == "trials" or (limit == "short" and sums["steps"] < ADVICE_STEPS)
+            self._advise_at = now + ADVICE_SECONDS if is_warm_up else math.inf
+            if reason and not is_warm_up:
                 print_notice("; ".join(speedup_messages(self._speedup(sums), self.num_machines, reason)))
 
     def report(self) -> tuple[dict[int, CallCost] | None, ScriptTotals]:
