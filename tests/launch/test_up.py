@@ -411,7 +411,9 @@ def scraped(port: int) -> tuple[float, dict[str, float]]:
 @pytest.mark.parametrize(("algorithm", "num_senders"), [("dpsgd", 2), ("relay", 1)])
 def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num_senders: int, tmp_path: Path) -> None:
     """A peer is suspended until its links break, like a laptop that sleeps. The others must continue without it. Afterwards, it must
-    reach their round, and both of its links must work again. Relay sends along a tree, so one link may carry only announcements."""
+    reach their round, and both of its links must work again. Relay sends along a tree, so one link may carry only announcements.
+
+    tests/virtual/test_virtual.py checks how long the others wait."""
     port = free_block(4)
     report = tmp_path / "report.json"
     words = ["up", "--peers", "4", "--topology", "ring", "--chunk-seconds", "0.003", "--metrics-port", str(port)]
@@ -421,11 +423,10 @@ def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num
         victim = pids_of_peers(process.pid)[3]
         # In the first rounds, the peers have not yet measured how long a neighbour takes, and would wait longer.
         wait_until(process, lambda: scraped(port + 3)[0] > 20 and set(scraped(port + 3)[1]) == {"0", "2"})
-        rounds_before = scraped(port + 3)[0]
         os.kill(victim, signal.SIGSTOP)
         assert any(re.search("peer [02] lost its link to peer 3", line) for line in process.stderr)
-        others = scraped(port + 1)[0]
-        assert others > rounds_before + 10, "the others must not wait for the suspended peer"
+        others = max(scraped(port + i)[0] for i in range(3)) + 10
+        wait_until(process, lambda: all(scraped(port + i)[0] > others for i in range(3)))
         os.kill(victim, signal.SIGCONT)
         wait_until(process, lambda: scraped(port + 3)[0] > others)
         before = scraped(port + 3)[1]  # with the bytes that had waited in the old connections

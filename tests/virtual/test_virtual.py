@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from tests.virtual.cluster import simulate
-from tests.virtual.schedule import draw
+from tests.daemon.rig import config
+from tests.virtual.cluster import VirtualCluster, simulate
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.schedule import Fault, Schedule, draw
+from tests.virtual.trainer import run_peers
 
 #: Seeds that take little time. `make explore` runs new ones, and CI runs as many as possible in a minute.
 SEEDS = (1, 5)
@@ -20,6 +25,27 @@ def test_peers_recover_from_faults(seed: int) -> None:
 @pytest.mark.slow
 def test_a_seed_gives_the_same_run_twice() -> None:
     assert simulate(draw(2)) == simulate(draw(2))
+
+
+@pytest.mark.parametrize(("algorithm", "wait_seconds"), [("dpsgd", 2.0), ("relay", 0.0)])
+def test_a_suspended_peer_costs_the_others_at_most_one_deadline(algorithm: str, wait_seconds: float) -> None:
+    """The others continue at full speed before the links to the suspended peer break, which takes 3 s, and also afterwards."""
+    batch_seconds, pause_seconds = 0.1, 6.0
+    options = config(algorithm=algorithm, topology="ring", chunks=1, chunk_seconds=batch_seconds, max_rounds=None)
+
+    async def batches_during_pause(loop: VirtualLoop) -> list[float]:
+        cluster = VirtualCluster(Schedule(0, options, starts=(), latency=0.0001, off_loop=False), loop)
+        *others, suspended = (cluster.start(i).peer for i in range(options.peers))
+        try:
+            await asyncio.sleep(3.0)  # the deadline is longer in the first rounds
+            before = {peer: peer.runner.totals.samples for peer in others}
+            await cluster.inject(Fault(0.0, "pause", suspended.peer, pause_seconds))
+            return [(peer.runner.totals.samples - before[peer]) / options.batch_size for peer in others]
+        finally:
+            await cluster.clean_up()
+
+    expected = (pause_seconds - wait_seconds) / batch_seconds
+    assert run_peers(batches_during_pause) == pytest.approx([expected] * 3, abs=3)
 
 
 def test_a_ring_recovers_from_faults() -> None:
