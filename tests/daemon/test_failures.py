@@ -62,8 +62,9 @@ async def test_peers_with_different_options_refuse_each_other_and_name_the_optio
     assert "0.2" in fatal.sentence
 
 
+@in_virtual_time
 async def test_a_peer_that_never_appears_is_named() -> None:
-    rig = Rig(config(start_timeout=0.3))
+    rig = Rig(config(start_timeout=0.3, chunk_seconds=0.004))
     rig.build()
     del rig.peers[2]
     rig._addresses[2] = "memory:2"
@@ -189,6 +190,7 @@ async def test_a_barrier_does_not_wait_for_peers_behind_two_cut_links() -> None:
     assert [s.edges_lost != {} for s in summaries] == [True, True, False, True, True, False]
 
 
+@in_virtual_time
 async def test_a_barrier_does_not_wait_for_peers_behind_two_that_left() -> None:
     """Peers 0 and 3 of a ring of 6 leave. The others form two halves without a connection. Each half must continue at once, although a
     round may last 300 s."""
@@ -223,6 +225,7 @@ async def test_a_failure_is_reported_even_if_the_last_round_is_just_over() -> No
     assert (fatal.code, fatal.sentence) == (ExitCode.NONFINITE, "it is broken")
 
 
+@in_virtual_time
 async def test_the_round_of_a_snapshot_identifies_its_model() -> None:
     """A snapshot is a copy of a peer's model with the number of its round. The test takes snapshots all the time, also in the middle of
     rounds. Those with the same round must be equal, and the last one must be the final model."""
@@ -247,6 +250,7 @@ async def test_the_round_of_a_snapshot_identifies_its_model() -> None:
     assert len(seen) > 5
 
 
+@in_virtual_time
 async def test_a_ring_continues_without_a_killed_peer() -> None:
     rig = Rig(config(algorithm="ring-all-reduce", max_rounds=40, chunks=1, chunk_seconds=0.004))
     rig.build()

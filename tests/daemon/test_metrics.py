@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -69,6 +70,18 @@ async def test_a_counter_does_not_fall_with_its_source() -> None:
     assert exported == [5, 5, 8]
 
 
+async def run_until(rig: Rig, condition: Callable[[Samples], bool]) -> None:
+    """Run the peers until the metrics of peer 0 meet a condition."""
+    running = asyncio.create_task(rig.run())
+    while not running.done():
+        await asyncio.wait([running], timeout=0.05)
+        if condition(scrape(rig.peers[0].metrics)):
+            for peer in rig.peers:
+                peer.request_stop("the test is over")
+            break
+    assert {summary.stop_reason for summary in await running} >= {"asked: the test is over"}
+
+
 async def test_every_declared_metric_is_exported() -> None:
     rig = Rig(
         config(
@@ -76,7 +89,7 @@ async def test_every_declared_metric_is_exported() -> None:
             task="tests.daemon.tasks:Graded",
             closing="barrier",
             chunks=1,
-            max_rounds=15,
+            max_rounds=None,
             metrics_eval_every=0.01,
             chunk_seconds=0.02,
         )
@@ -90,7 +103,7 @@ async def test_every_declared_metric_is_exported() -> None:
         rig.peers[3].request_stop("the test killed it")
 
     killing = asyncio.create_task(kill())
-    await rig.run()
+    await run_until(rig, lambda page: "grapevine_eval_loss" in page and page["grapevine_round"][()] >= 15)
     await killing
     metrics = rig.peers[0].metrics
     metrics.refused("fingerprint")
@@ -283,12 +296,12 @@ def test_an_evaluation_is_loss_and_accuracy_on_the_test_set() -> None:
 
 
 async def test_a_peer_evaluates_its_own_model_if_it_is_configured_to() -> None:
-    rig = Rig(config(task="tests.daemon.tasks:Graded", peers=2, chunks=1, max_rounds=20, chunk_seconds=0.025))
+    rig = Rig(config(task="tests.daemon.tasks:Graded", peers=2, chunks=1, max_rounds=None, chunk_seconds=0.025))
     rig.configs[0] = rig.config.model_copy(update={"metrics_eval_every": 0.01})
-    await rig.run()
+    await run_until(rig, lambda page: any(page.get("grapevine_eval_round", {}).values()))
     page = scrape(rig.peers[0].metrics)
     assert page["grapevine_evaluation_seconds_count"][()] >= 1
-    assert 1 <= page["grapevine_eval_round"][()] <= 20
+    assert 1 <= page["grapevine_eval_round"][()] <= rig.peers[0].runner.totals.rounds
     assert 0 <= page["grapevine_eval_accuracy_ratio"][()] <= 1
     assert page["grapevine_eval_loss"][()] > 0
     assert not any(name.startswith("grapevine_eval") for name in scrape(rig.peers[1].metrics))
@@ -359,11 +372,16 @@ async def test_a_model_that_is_not_available_in_time_is_evaluated_later(monkeypa
 
 
 async def test_training_continues_if_the_evaluation_fails(caplog: pytest.LogCaptureFixture) -> None:
-    rig = Rig(config(task="tests.daemon.tasks:NotEvaluable", peers=2, max_rounds=10, metrics_eval_every=0.001))
+    rig = Rig(config(task="tests.daemon.tasks:NotEvaluable", peers=2, max_rounds=None, metrics_eval_every=0.001))
+    later_rounds: set[float] = set()
+
+    def has_continued(page: Samples) -> bool:
+        if caplog.text.count("the model is not evaluated any more: ArithmeticError: no evaluation") >= 2:
+            later_rounds.add(page["grapevine_round"][()])
+        return len(later_rounds) >= 3 and "grapevine_train_loss" in page
+
     with caplog.at_level(logging.ERROR):
-        summaries = await rig.run()
-    assert [summary.rounds for summary in summaries] == [10] * 2
-    assert "the model is not evaluated any more: ArithmeticError: no evaluation" in caplog.text
+        await run_until(rig, has_continued)
     page = scrape(rig.peers[0].metrics)
     assert page["grapevine_evaluation_seconds_count"] == {(): 0}
     assert "grapevine_eval_loss" not in page

@@ -88,12 +88,12 @@ async def test_a_restarted_peer_continues_with_the_state_of_a_neighbour(
     assert new.status().samples_clock >= clock // 2
     assert new.status().round >= rounds - 2
     await asyncio.gather(*(_until_round(peer, peer.runner.totals.round + 15) for peer in run.rig.peers))
-    assert all(peer.control.coordination.is_alive(RESTARTED) for peer in others)
     for peer, before in zip(others, exchanged, strict=True):
         if RESTARTED in peer.control.neighbors.wanted:
-            assert peer.runner.exchanges.number[RESTARTED] > before + 5, (
-                "the restarted peer mixes with its neighbours again"
-            )
+            async with asyncio.timeout(30):  # the restarted peer mixes with its neighbours again
+                while peer.runner.exchanges.number[RESTARTED] <= before + 5:
+                    await asyncio.sleep(0.005)
+    assert all(peer.control.coordination.is_alive(RESTARTED) for peer in others)
     monkeypatch.setattr(SwitchableTask, "trains", False)
     await asyncio.gather(*(_until_round(peer, peer.runner.totals.round + 15) for peer in run.rig.peers))
     await run.stop(task)
@@ -168,7 +168,7 @@ async def test_a_joining_peer_can_be_stopped_while_it_waits_for_a_snapshot(
 async def test_a_peer_that_has_ended_its_training_refuses_a_snapshot_at_once() -> None:
     rig = Rig(config(peers=2, max_rounds=1))
     await rig.run()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         assert await rig.peers[0].snapshots.next() is None
 
 

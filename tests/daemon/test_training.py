@@ -16,6 +16,7 @@ from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model
 from tests.daemon.rig import PATIENT, Rig, config
 from tests.daemon.tasks import NUM_INPUTS, Linear
+from tests.virtual.trainer import in_virtual_time
 
 Array = NDArray[np.float64]
 
@@ -130,6 +131,7 @@ RUNS: list[tuple[str, str, str, dict[str, object], set[str]]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "closing", "in_flight", "more", "reasons"), RUNS)
+@in_virtual_time
 async def test_every_sample_is_accounted_for_under_stragglers(
     algorithm: str, closing: str, in_flight: str, more: dict[str, object], reasons: set[str]
 ) -> None:
@@ -156,7 +158,7 @@ async def test_every_sample_is_accounted_for_under_stragglers(
         assert sum(s.rounds_by_reason.values()) == s.rounds == 8
     if ALGORITHMS[algorithm].delivery is Delivery.EVERY_MESSAGE:
         assert all(torch.equal(p.runner.master.params, rig.peers[0].runner.master.params) for p in rig.peers)
-    # the adaptive deadline depends on how busy the machine is; tests/protocols/gossip/test_closing.py tests its formula
+    # the adaptive deadline can be long enough for the straggler; tests/protocols/gossip/test_closing.py tests its formula
     if closing != "barrier" and (closing, more) != ("deadline", {}):
         assert summaries[0].finished_fraction < 1.0, "no round of the straggler was cut short"
         assert summaries[0].rounds_by_reason.keys() - {"quota"}, "another peer or the time ends the straggler's rounds"

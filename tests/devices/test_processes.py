@@ -16,6 +16,8 @@ from tests.devices import compressed
 from tests.devices.device import IS_FAKE, device_type
 from tests.ports import free_address
 from tests.script.machines import Start
+from tests.script.scripts.open_end import OpenEnd
+from tests.script.shared_batches.commands import PATIENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -23,6 +25,21 @@ TRAIN, TASK, GAIN = (str(Path(__file__).with_name(name)) for name in ("train.py"
 QUIET: Final = ("run", "--metrics-port", "-1")
 #: Of the frozen layer of train.py, and of its constant buffer.
 CONSTANT_BYTES: Final = 4 * 16 << 13
+#: Runs train.py, and prints the waiting times from which the speedup is computed.
+METERED: Final = """
+from grapevine.balancing.pace import SpeedupMeter
+from tests.devices import train
+
+add, seconds = SpeedupMeter.add, []
+
+def recorded(meter, waiting, *args, **options):
+    seconds.append(waiting)
+    add(meter, waiting, *args, **options)
+
+SpeedupMeter.add = recorded
+train.main()
+print("waiting", seconds)
+"""
 
 
 def printed(name: str, output: str) -> Any:
@@ -33,24 +50,27 @@ def printed(name: str, output: str) -> Any:
 
 def run_two(machine: Start, folder: Path, *words: str, **variables: str) -> list[str]:
     """Return the outputs of two processes of `grapevine run`."""
-    machine(*QUIET, "--local", "2", "--log-dir", "logs", *words, **variables).finish()
+    machine(PATIENT, *QUIET, "--local", "2", "--log-dir", "logs", *words, **variables).finish()
     return [(folder / "logs" / f"peer-{number}.log").read_text() for number in range(2)]
 
 
-def assert_as_alone(machine: Start, outputs: list[str], steps: str) -> None:
-    alone = printed("weights", machine(TRAIN, steps).finish())
+def assert_as_alone(machine: Start, outputs: list[str], *words: str) -> None:
+    alone = printed("weights", machine(TRAIN, *words).finish())
     for output in outputs:
         assert printed("weights", output) == pytest.approx(alone, abs=1e-4), outputs
 
 
-def test_a_late_machine_fast_forwards_copies_the_state_and_then_shares_calls(machine: Start) -> None:
+def test_a_late_machine_fast_forwards_copies_the_state_and_then_shares_calls(machine: Start, open_end: OpenEnd) -> None:
     """A machine fast-forwards if it is more than two seconds behind."""
-    words = [*QUIET, "--join", free_address(), TRAIN, "steps=30", "sample=0.015", "blocking"]
+    words = [*QUIET, "--join", free_address(), TRAIN, "steps=400", "open_end", "sample=0.015", "blocking"]
     first = machine(*words, "after=awaits-step-12")
     first.wait_for("as peer")
-    outputs = [machine(*words, "after=step-12").finish(), first.finish()]
-    assert "this peer fast-forwarded to step" in outputs[0], outputs
-    assert_as_alone(machine, outputs, "steps=30")
+    late = machine(*words, "after=step-12")
+    late.wait_for("this peer fast-forwarded to step")
+    first.wait_for_more("^shard ", 8)
+    open_end.end()
+    outputs = [late.finish(), first.finish()]
+    assert_as_alone(machine, outputs, "steps=400", "open_end")
     assert "computed 100%" not in outputs[1], outputs
     assert printed("noise", outputs[0]) == printed("noise", outputs[1])
     assert printed("to_host_bytes", outputs[1]) < CONSTANT_BYTES
@@ -68,11 +88,15 @@ def test_a_split_loader_has_the_result_of_one_machine_with_few_copies_and_its_ow
         assert printed("to_host_bytes", output) < CONSTANT_BYTES
 
 
-def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine: Start) -> None:
-    words = [*QUIET, "--split", "loader", "--join", free_address(), TRAIN, "sample=0.005"]
-    first = machine(*words, "steps=30", "after=awaits-step-4")
+def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine: Start, open_end: OpenEnd) -> None:
+    words = [PATIENT, *QUIET, "--split", "loader", "--join", free_address()]
+    words += [TRAIN, "steps=1000", "open_end", "sample=0.005"]
+    first = machine(*words, "after=awaits-step-4")
     first.wait_for("as peer")
-    outputs = [machine(*words, "steps=30", "after=step-4").finish(), first.finish()]
+    late = machine(*words, "after=step-4")
+    first.wait_for("^shard ", count=15)
+    open_end.end()
+    outputs = [late.finish(), first.finish()]
     assert "by copying another peer's model" in outputs[0], outputs
     assert not any("different weights" in output for output in outputs), outputs
     assert printed("to_host_bytes", outputs[1]) < CONSTANT_BYTES
@@ -80,13 +104,12 @@ def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
 def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_path: Path) -> None:
-    """A step takes 160 ms alone. With two processes, it takes 80 ms and two copies of 212 bytes, each of 40 ms.
-
-    So the speedup is 1, or less on a busy computer. If the copies counted as work, it would be 2."""
-    words = ["--split", "loader", TRAIN, "steps=10", "sample=0.01", "slow_gradients"]
-    found = re.search(r"2 peers: speedup (\S+) over", run_two(machine, tmp_path, *words)[0])
-    assert found
-    assert 0 < float(found[1]) < 1.5
+    """Each step has two copies of 40 ms. They must count as waiting time, which a busy computer can only increase."""
+    (tmp_path / "metered.py").write_text(METERED)
+    words = ["--split", "loader", "metered.py", "steps=10", "sample=0.01", "slow_gradients"]
+    for output in run_two(machine, tmp_path, *words):
+        assert "2 peers: speedup " in output
+        assert min(printed("waiting", output)[-5:]) > 0.07, output
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")

@@ -1,11 +1,11 @@
 """An ordinary training script for the device. It prints its results as lines "NAME JSON".
 
-Usage: train.py [steps=N] [sample=SECONDS] [after=FILE] [blocking] [default_device] [slow_gradients] [slow_uploads]
+Usage: train.py [steps=N] [sample=SECONDS] [after=FILE] [blocking] [default_device] [slow_gradients] [slow_uploads] [open_end]
 
 It has what scripts on GPUs have: channels_last, a fused optimizer, and a frozen layer and a constant buffer that are larger than the rest.
 sample: the time of the device for each sample. after: begin when this file exists. The script creates "step-N" after each step, and
 "awaits-FILE". blocking: the model waits for the device. slow_gradients: on the fake device, a copy of the gradient takes 40 ms.
-slow_uploads: the same with 400 ms, only in the step of the optimizer."""
+slow_uploads: the same with 400 ms, only in the step of the optimizer. open_end: the test can end the training early."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from tests.devices import fake
 from tests.devices.device import open_device, work
+from tests.script.scripts import open_end
 
 OPTIONS = dict(word.partition("=")[::2] for word in sys.argv[1:])
 STEPS, ROWS = int(OPTIONS.get("steps", 12)), 16
+rows_computed = 0
 
 
 class Model(nn.Module):
@@ -36,6 +38,8 @@ class Model(nn.Module):
         self.register_buffer("scales", torch.rand(16, 1 << 13))
 
     def forward(self, x: Tensor) -> Tensor:
+        global rows_computed
+        rows_computed += len(x)
         work(float(OPTIONS.get("sample", 0)) * len(x))
         if "blocking" in OPTIONS:
             torch.accelerator.synchronize()
@@ -45,6 +49,7 @@ class Model(nn.Module):
 
 
 def main() -> None:
+    global rows_computed
     device = open_device()
     torch.manual_seed(0)
     model = Model().to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
@@ -57,6 +62,9 @@ def main() -> None:
     while not Path(OPTIONS.get("after", ".")).exists():
         time.sleep(0.02)
     for step, (inputs, targets) in enumerate(loader):
+        if "open_end" in OPTIONS and open_end.has_ended(step):
+            break
+        rows_computed = 0
         inputs, targets, before = inputs.to(device), targets.to(device), fake.counts["syncs"]
         fake.settings.bytes_per_second = 212 / 0.04 if "slow_gradients" in OPTIONS else math.inf
         noise.append(torch.rand((), device=device))
@@ -68,6 +76,8 @@ def main() -> None:
         fake.settings.bytes_per_second = math.inf
         syncs.append(fake.counts["syncs"] - before)
         Path(f"step-{step}").touch()
+        if 0 < rows_computed < ROWS:
+            print("shard", step, flush=True)
     print("to_host_bytes", fake.counts["to_host_bytes"])
     print("syncs", json.dumps(syncs))
     print("noise", json.dumps(torch.stack(noise).tolist()))

@@ -63,9 +63,13 @@ def test_four_peers_train_and_stop(project: Project) -> None:
     project.wait_for_rounds(0, 1, 2, 3)
     for k in range(4):
         assert project.data_planes(k) == {j: "grpc" for j in range(4) if j != k}, "containers share no memory"
-    shares = {k: project.metrics(k) for k in range(4)}
-    samples = {k: found["grapevine_samples_total"] / found["grapevine_round"] for k, found in shares.items()}
-    assert samples[0] < 0.5 * min(samples[1], samples[2], samples[3]), "peer 0 is the straggler"
+
+    def has_smaller_shards() -> bool:
+        metrics = [project.metrics(k) for k in range(4)]
+        first, *others = (found["grapevine_samples_total"] / found["grapevine_round"] for found in metrics)
+        return first < 0.5 * min(others)
+
+    wait_until(has_smaller_shards, READY_SECONDS, "peer 0 is the straggler")
 
     about = project.inspect(0)
     assert about["HostConfig"]["ReadonlyRootfs"]

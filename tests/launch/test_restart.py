@@ -68,7 +68,7 @@ def test_after_a_rolling_restart_all_peers_still_train_one_model(tmp_path: Path)
             wait_for(running[peer], "training")
             after = wait_for_round(ports, 1)
             assert min(after) >= min(before), "no peer starts again at round 0"
-        until = time.monotonic() + 20
+        until = time.monotonic() + DONE_WITHIN
         while True:  # messages that are still on their way can make the models differ more for a moment
             rounds, vectors = asyncio.run(models(ports))
             distances = (vectors - vectors.mean(dim=0)).norm(dim=1)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import random
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +48,7 @@ def check_the_second_process() -> None:
         prefetcher.drop(request)
     num_ahead = 0
     for request, params, indices in requests[::3]:
-        time.sleep(0.005)
+        prefetcher._collect(60.0)  # wait for the gradient that is being computed
         found = prefetcher.take(request)
         if found is not None:
             num_ahead += 1

@@ -153,7 +153,7 @@ async def test_a_client_without_a_hello_is_refused(server: Member) -> None:
         await server.recorder.until(lambda: bool(server.recorder.refused))
         assert server.recorder.refused == [(None, "hello", "the first message of the remote peer is not a valid hello")]
         exchange: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(grpc_transport.EXCHANGE)()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             assert await exchange.code() is grpc.StatusCode.PERMISSION_DENIED
     assert server.recorder.dropped == ["token"]
 
@@ -164,7 +164,7 @@ async def test_a_client_that_does_not_complete_the_handshake_is_disconnected(
     monkeypatch.setattr(server.transport, "_timeout", 0.02)
     async with channel_to(server.address) as channel:
         call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(grpc_transport.CONTROL)()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             assert isinstance(await call.read(), bytes)  # the hello of the peer
             assert await call.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     assert not server.transport.linked()

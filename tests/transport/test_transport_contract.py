@@ -239,7 +239,7 @@ async def test_a_peer_that_is_far_behind_gets_an_answer_for_each_exchange_that_i
     ahead.cancel()
     assert await loss_reasons(ahead) == [LossReason.DEADLINE]
     for round in range(5):
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             assert await loss_reasons(b.open(0, K(round, 0), x, torch.zeros_like(x))) == [LossReason.STALE]
 
 

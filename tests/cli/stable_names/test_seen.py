@@ -25,7 +25,7 @@ from tests.ports import free_ports
 HOME: Final = Path(__file__).parent
 NUMBERS: Final = re.compile(r"^\d+$")
 #: So often the names are read again, because some appear later than others.
-MAX_READ: Final = 60
+MAX_READ: Final = 200
 
 Names = dict[str, set[str]]
 

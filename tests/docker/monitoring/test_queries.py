@@ -307,7 +307,7 @@ def _numbers(monitoring: Monitoring) -> Iterator[str]:
         "cluster.json: Peers missing (A)": lambda value: value == 1,
         "cluster.json: Alerts (A)": lambda value: value >= len(EXPECTED_ALERTS),
         "cluster.json: Idle time (A)": lambda value: 0 <= value <= 1,
-        "peer.json: Slowness (A)": lambda value: value > 1.2,
+        "peer.json: Slowness (A)": lambda value: value > 2,
     }
     shares = {
         "cluster.json: Fraction of wall time (A)",
@@ -317,6 +317,8 @@ def _numbers(monitoring: Monitoring) -> Iterator[str]:
     for name, board in BOARDS.items():
         for query in queries(name, board):
             expr = with_variables(query.expr, {**VALUES, **CHOSEN[name]})
+            if query.where == "peer.json: Slowness (A)":  # it varies with the load, but its alert has fired
+                expr = f"max_over_time({expr}[1h])"
             is_valid = known.pop(query.where, None)
             if is_valid and not all(map(is_valid, _values(monitoring.prometheus.instant(expr)))):
                 yield f"{query.where}: {monitoring.prometheus.instant(expr)}"

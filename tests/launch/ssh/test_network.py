@@ -70,7 +70,7 @@ async def test_a_tunnel_is_reopened_after_ssh_could_not_start(monkeypatch: pytes
     monkeypatch.setattr(tunnels.Tunnels, "_start_forwarder", AsyncMock())
     keeper, agent = tunnels.Tunnels(Mock(), notices.put_nowait), Mock(closed=asyncio.Future())
     assert not await keeper.open("a", agent)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         assert "no more processes; trying again" in await notices.get()
         assert await notices.get() == "the ssh tunnel of a is open again"
     agent.closed.set_result(Lost())

@@ -97,7 +97,7 @@ def test_other_machines_continue_with_the_result_of_python(machine: Start, tmp_p
     interrupt(machine(*RUN, "--local", "2", "train.py", STALL="30", **variables))
     exported = CliRunner().invoke(app, ["export", str(tmp_path / "saved"), "--save", str(tmp_path / "model")])
     assert "not the final weights" in exported.output
-    newest, older = files_in(tmp_path / "saved")
+    newest, older = files_in(tmp_path / "saved")[:2]  # the kill can come before a third one is deleted
     newest.write_bytes(newest.read_bytes()[:-100])
     output = machine(*RUN, "--local", "3", "train.py", **variables).finish()
     assert f"{newest} is truncated or damaged" in output

@@ -67,7 +67,7 @@ def test_a_machine_that_starts_late_reaches_its_last_line(machine: Start, tmp_pa
     assert float(late) == pytest.approx(float(best), abs=0.02)  # its epochs end at other steps
 
 
-#: Counts its steps. Process 0 begins when the other one has made many of them alone.
+#: Counts its steps. Process 0 begins when the other one has made many of them alone. That one then slows down until it gets a shard.
 COUNTING = """
 import os
 import sys
@@ -82,10 +82,12 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 loader = DataLoader(torch.randn(64, 5), batch_size=16)
 while sys.argv[1] == "0" and not os.path.exists(os.environ["FAR"]):
     time.sleep(0.05)
-step = 0
+step, has_shared = 0, False
 while step < 100:
     for batch in loader:
-        time.sleep(0.004 * len(batch))
+        has_shared |= len(batch) < 16
+        is_waiting = sys.argv[1] == "1" and step >= 40 and not has_shared
+        time.sleep(0.5 if is_waiting else 0.004 * len(batch))
         optimizer.zero_grad()
         (model(batch) - 1).square().mean().backward()
         optimizer.step()
