@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import select
 import signal
 import socket
 import subprocess
@@ -74,12 +73,7 @@ def assert_no_orphans(leader: int) -> None:
     """Check that a command and all processes that it has started end within ten seconds. leader: the process id of the command."""
     until = time.monotonic() + 10
     while (left := session(leader)) and time.monotonic() < until:
-        try:
-            end = os.pidfd_open(left[0])
-        except ProcessLookupError:
-            continue
-        select.select([end], [], [], max(0.0, until - time.monotonic()))  # readable when the process has ended
-        os.close(end)
+        time.sleep(0.05)
     assert not left
 
 

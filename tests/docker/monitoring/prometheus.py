@@ -119,7 +119,9 @@ def _ready(listen: str, process: subprocess.Popen[bytes], log: Path) -> str:
         try:
             with closing(urllib.request.urlopen(f"http://{listen}/-/ready", timeout=1)):
                 return listen
-        except OSError:
+        except OSError as error:
+            if isinstance(error, urllib.error.HTTPError):
+                error.close()
             select.select([], [], [], 0.05)
 
 
