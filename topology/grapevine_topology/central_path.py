@@ -40,7 +40,11 @@ QUADRATIC_DECREMENT = 0.25  # below this Newton decrement, full steps converge q
 def activation_probabilities(
     num_peers: int, matchings: tuple[Matching, ...], budget: float, progress: Callable[[], None] = lambda: None
 ) -> Vector:
-    """Return p [M]. The union of all matchings must connect all peers. progress: called before each of 30 to 50 steps."""
+    """Return the activation probability of each matching, p [M]. Together, the matchings must connect all peers.
+
+    Args:
+        progress: Called before each of the 30 to 50 solver steps.
+    """
     num_matchings = len(matchings)
     if budget >= 1 or num_matchings == 1:
         return np.full(num_matchings, min(budget, 1.0))
@@ -89,7 +93,11 @@ def _newton_step(gradient: Vector, hessian: Matrix) -> Vector:
 
 
 class _Barrier:
-    """The function whose minimum the central path follows. ceiling: the upper bound 1 / C_b of the scaled probabilities u."""
+    """The log-barrier objective whose minima form the central path.
+
+    Args:
+        ceiling: The upper bound 1 / C_b of the scaled probabilities u.
+    """
 
     def __init__(self, num_peers: int, matchings: tuple[Matching, ...], ceiling: float) -> None:
         ends = np.array([edge for matching in matchings for edge in matching])
@@ -159,7 +167,7 @@ class _Barrier:
         return matrix
 
     def _products(self, matrix: Matrix) -> Vector:
-        """Return the trace tr(L_j X) for the Laplacian L_j of each of the M matchings, as a vector [M]. matrix: X [n, n], symmetric."""
+        """Return tr(L_j X) for the Laplacian L_j of each matching, as a vector [M], where X is the symmetric `matrix` [n, n]."""
         diagonal = np.diag(matrix)
         return self._sums(diagonal[self._tails] + diagonal[self._heads] - 2 * matrix[self._tails, self._heads])
 

@@ -47,7 +47,12 @@ def describe_varying(schedule: VaryingSchedule, rounds: int) -> dict[str, Any]:
 
 
 def draw_rounds(facts: dict[str, Any], width: int = 110) -> str:
-    """Return a line with the edges of each round, grouped by weight. facts: from `describe_varying`. width: the longest list."""
+    """Format the edges of each round as one line, grouped by weight.
+
+    Args:
+        facts: The result of `describe_varying`.
+        width: The maximum number of characters in a round's edge list.
+    """
     lines = []
     for number, edges in enumerate(facts["rounds"]):
         by_weight: dict[str, list[str]] = {}
@@ -68,10 +73,13 @@ def draw_facts(facts: dict[str, Any]) -> str:
 
 
 def draw_schedule(schedule: MatchaSchedule, rounds: int, width: int = 36) -> str:
-    """Return a chart in plain text with a row for each matching and a column for each round. A block means that the matching is active.
+    """Return a text chart with a row for each matching and a column for each round. A block marks an active matching.
 
-    The last row has the number of active matchings in each round, where 9 means 9 or more. width: the maximum length of a matching's
-    name."""
+    The last row has the number of active matchings in each round, where 9 means 9 or more.
+
+    Args:
+        width: The maximum length of a matching's name.
+    """
     plan = schedule.solution
     active = [schedule.active(k) for k in range(rounds)]
     labels = [_shorten(" ".join(f"{i}-{j}" for i, j in matching), width) for matching in plan.matchings]

@@ -235,7 +235,7 @@ def _adjacency(num_peers: int, edges: Iterable[Edge]) -> list[list[int]]:
 
 
 def _reachable(neighbors: Sequence[Sequence[int]]) -> set[int]:
-    """Return the peers that can be reached from peer 0 over edges of the graph. neighbors: the neighbours of each peer."""
+    """Return the peers that are reachable from peer 0, given the neighbours of each peer."""
     reached, frontier = {0}, [0]
     while frontier:
         new_peers = set(neighbors[frontier.pop()]) - reached
@@ -298,8 +298,11 @@ def _star(n: int, _: RandomOptions) -> Iterable[Edge]:
 
 
 def star(topology: Topology, center: int, algorithm: str) -> Topology:
-    """Return the graph in which all peers are connected only with `center`, the parameter server of this algorithm. Raise TopologyError if
-    `topology`, the choice of the user, has another name and other edges."""
+    """Return the star graph around `center`, the parameter server of `algorithm`.
+
+    Raises:
+        TopologyError: If `center` is not a peer, or the user's `topology` is neither named "star" nor has the edges of this star.
+    """
     n = topology.num_peers
     if not 0 <= center < n:
         raise TopologyError(f"--head: there is no peer {center} among {n}; ids go from 0 to {n - 1}")
@@ -391,7 +394,11 @@ def _geometric(n: int, options: RandomOptions) -> Iterable[Edge]:
 
 
 def _draw_connected(n: int, seed: int, draw: Callable[[Random], set[Edge] | None], hint: str) -> Iterable[Edge]:
-    """Draw random graphs until one of them is connected, and return its edges. hint: what the user can do if none is."""
+    """Draw random graphs until one is connected, and return its edges.
+
+    Args:
+        hint: The advice in the error message if all attempts fail.
+    """
     for attempt in range(MAX_ATTEMPTS):
         edges = draw(Random(stable_seed(seed, "graph", attempt)))
         if edges is not None and len(_reachable(_adjacency(n, edges))) == n:
@@ -427,8 +434,15 @@ def build(
     probability: float | None = None,
     radius: float | None = None,
 ) -> Topology:
-    """Return the topology with this name, or read it from the JSON file with this path. Only a file needs no num_peers. Raise
-    TopologyError."""
+    """Build a static topology by name, or read one from a JSON file.
+
+    Args:
+        name: The name of a built-in topology, or the path of a file.
+        num_peers: The number of peers. It may be None only for a file.
+
+    Raises:
+        TopologyError: If the name is unknown, or the options or the file are invalid.
+    """
     if name in TOPOLOGIES:
         if num_peers is None:
             raise TopologyError(f"{name}: the number of peers is missing; set it with --peers")

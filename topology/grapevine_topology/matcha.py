@@ -2,7 +2,7 @@
 2019, arXiv 1905.09435).
 
 A matching is a set of edges that have no peer in common. In each round, only some matchings are active. The solution has two steps. First,
-`topology.central_path` computes the probabilities p with which the matchings are active. They maximise lambda_2 of the expected Laplacian,
+central_path.py computes the probabilities p with which the matchings are active. They maximise lambda_2 of the expected Laplacian,
 so that vectors spread as fast as possible within the budget. Then this module computes the mixing weight alpha. It minimises rho, the
 factor by which a round shrinks the expected squared distance of the peers' vectors from their mean. Both are rounded to a few digits, so
 that peers with different linear algebra libraries get the same numbers.
@@ -28,10 +28,12 @@ from grapevine_topology.matching import decompose
 class MatchaPlan:
     """The solution of MATCHA for one graph and one budget.
 
-    communication_budget: the fraction of the matchings that may be active in a round, on average.
-    lambda2: the second smallest eigenvalue of the expected Laplacian, sum_j p_j L_j.
-    alpha: the weight of a neighbour's vector in the average.
-    rho: the factor by which a round shrinks the expected squared distance of the peers' vectors from their mean."""
+    Attributes:
+        communication_budget: The fraction of the matchings that may be active in a round, on average.
+        lambda2: The second smallest eigenvalue of the expected Laplacian, sum_j p_j L_j.
+        alpha: The mixing weight of a neighbour's vector.
+        rho: The factor by which a round shrinks the expected squared distance of the peers' vectors from their mean.
+    """
 
     matchings: tuple[Matching, ...]
     activation_probabilities: tuple[float, ...]
@@ -68,7 +70,11 @@ def solve(topology: Topology, budget: float) -> MatchaPlan:
 
 
 def compute(topology: Topology, budget: float, progress: Callable[[], None] = lambda: None) -> MatchaPlan:
-    """Compute the plan as `solve` does, but always anew. progress: called before each of about STEPS steps of O(n^3)."""
+    """Compute the MATCHA plan of a graph, bypassing the cache of `solve`.
+
+    Args:
+        progress: Called before each of about STEPS solver steps, each of which costs O(n^3).
+    """
     _check_budget(budget)
     n = topology.num_peers
     if n > MAX_PEERS:
@@ -110,15 +116,18 @@ def _rounded(p: Vector, budget: float) -> Vector:
 
 
 def mixing_parameter(mean: Matrix, spread: Matrix, progress: Callable[[], None] = lambda: None) -> tuple[float, float]:
-    """Return (alpha, rho).
+    """Return the optimal mixing weight alpha and its contraction factor rho.
 
     alpha minimises rho(alpha) = lambda_max(I - 2 alpha Lbar + alpha^2 (Lbar^2 + 2 Ltilde) - J), with J = 11'/n.
-    mean: Lbar = sum p_j L_j [n, n], the expected Laplacian of a round.
-    spread: Ltilde = sum p_j (1 - p_j) L_j [n, n]. progress: called before each of a few steps.
 
-    rho is convex, 1 at alpha = 0, and at least 1 from alpha = 2 / lambda_n(Lbar) on. So its slope is 0 between these two values of alpha.
-    To find this place, the function computes the eigenvectors of the largest eigenvalues for a few values of alpha only. In the space of
-    these vectors, the matrix is small, and rho has its minimum almost at the same alpha, which is the next value.
+    rho is convex, 1 at alpha = 0, and at least 1 for alpha >= 2 / lambda_n(Lbar), so its minimum lies in between. The search computes the
+    leading eigenvectors for only a few values of alpha. Projected onto their span, the matrix is small and has almost the same minimiser,
+    which becomes the next value of alpha.
+
+    Args:
+        mean: [n, n] Lbar = sum p_j L_j, the expected Laplacian of a round.
+        spread: [n, n] Ltilde = sum p_j (1 - p_j) L_j.
+        progress: Called before each iteration.
     """
     from scipy.optimize import brentq  # imported here, because the import takes 0.5 s
 

@@ -52,10 +52,11 @@ def _color_with_max_degree(topology: Topology) -> _Coloring | None:
 
 
 class _Coloring:
-    """Colours for the edges of a graph, so that the edges of a peer have different colours. Edges are added one after the other.
+    """An edge colouring that is built one edge at a time. All edges of a peer have different colours.
 
-    colors: colors[i][j] is the colour of the edge (i, j).
-    _neighbor_by_color: _neighbor_by_color[i][c] is the other end of the edge of peer i that has colour c.
+    Attributes:
+        colors: colors[i][j] is the colour of the edge (i, j).
+        _neighbor_by_color: _neighbor_by_color[i][c] is the neighbour to which peer i has an edge of colour c.
     """
 
     def __init__(self, num_peers: int, num_colors: int) -> None:

@@ -21,8 +21,11 @@ from grapevine_topology.randomness import stable_seed, stable_uniform
 
 @dataclass(frozen=True, eq=False)
 class MixingMatrix:
-    """W [n, n]: W_ij is the weight of the vector of peer j in the average of peer i. The constructor makes a read-only copy. It raises
-    TopologyError unless the matrix is symmetric and the sum of each row is 1."""
+    """A read-only copy of a mixing matrix W [n, n], where W_ij is the weight of peer j's vector in peer i's average.
+
+    Raises:
+        TopologyError: If the matrix is not symmetric, or a row does not sum to 1.
+    """
 
     weights: Matrix
 
@@ -158,7 +161,7 @@ def digest_of(*facts: object) -> str:
 
 
 def make_plan(round: int, peer: int, weights: Mapping[int, float], active: tuple[int, ...] = ()) -> RoundPlan:
-    """Return the plan of a peer whose neighbours have these weights. Its own vector gets the rest of 1."""
+    """Return the plan of a peer whose neighbours have these weights. Its own weight is 1 minus their sum."""
     neighbors = tuple(sorted(weights))
     values = tuple(weights[j] for j in neighbors)
     return RoundPlan(round, peer, neighbors, values, 1.0 - sum(values), active)

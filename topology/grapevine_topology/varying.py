@@ -3,7 +3,7 @@
     base      Base-(k+1) graph (base_graph.py): after a few rounds, all peers have the exact mean. This works for any number of peers, with
               at most k neighbours in a round. With k = 1 and 2^t peers it is the one-peer exponential graph (Ying et al. 2021, arXiv
               2110.13363).
-    equidyn   OU-EquiDyn: at most one neighbour in a round. The models become equal equally fast with any number of peers (Song et al. 2022,
+    equidyn   OU-EquiDyn: at most one neighbour in a round. The consensus rate is independent of the number of peers (Song et al. 2022,
               arXiv 2210.07881).
 
 Peers forward control messages over the edges of all rounds. Connections to all neighbours in these rounds stay open.
@@ -40,7 +40,15 @@ class VaryingSchedule(Schedule, Protocol):
 
 
 def build_varying(name: str, num_peers: int, *, seed: int = 0, k: int | None = None) -> VaryingSchedule:
-    """Return the schedule for one of the topologies VARYING. k: the option --base-k; None: 1. Raise TopologyError."""
+    """Build the schedule of a time-varying topology.
+
+    Args:
+        name: One of VARYING.
+        k: The value of `--base-k`. None means 1.
+
+    Raises:
+        TopologyError: If `k` or the number of peers is invalid for this topology.
+    """
     if k is not None and name != "base":
         raise TopologyError(f"--base-k: {name} does not have this option; it is for --topology base")
     check_num_peers(name, num_peers)
@@ -186,7 +194,7 @@ def _equidyn_round(n: int, basis: tuple[int, ...], seed: int, round: int) -> tup
 
 
 def pairs_of_shift(n: int, u: int, start: int) -> Matching:
-    """Pair each peer i with the peer i + u mod n, if both have no partner yet. Return the pairs. start: the peer that is paired first."""
+    """Return the pairs (i, i + u mod n), chosen greedily from the peer `start` on, so that each peer has at most one partner."""
     free, pairs = [True] * n, []
     for i in (*range(start, n), *range(start)):
         j = (i + u) % n

@@ -55,9 +55,12 @@ class Fabric(Protocol):
 
 
 class SimExchange:
-    """An exchange of a simulated peer with one neighbour. It is a `PeerExchange`.
+    """A simulated exchange with one neighbour. Implements `PeerExchange`.
 
-    missing: the parts that have not arrived; 0 after the end. buffer: the memory for the received vector, or None."""
+    Attributes:
+        missing: Bit flags for the messages that are still outstanding, or 0 after the exchange ended.
+        buffer: The receive buffer, or None.
+    """
 
     __slots__ = (
         *("_latest", "_carrier", "atomic", "buffer", "ended_at"),
@@ -104,9 +107,11 @@ class SimExchange:
 
 
 class SimCarrier:
-    """Opens the exchanges of one simulated peer. It is the `Carrier` of its host.
+    """Opens the exchanges of one simulated peer. Implements `Carrier`.
 
-    num_members: how many peers form the ring of this peer; 0 until the peers have agreed on a ring."""
+    Attributes:
+        num_members: The size of this peer's ring, or 0 until the peers agree on one.
+    """
 
     def __init__(self, owner: Endpoint, simulation: Fabric) -> None:
         self.events = simulation.event_queue

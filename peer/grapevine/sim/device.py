@@ -1,4 +1,4 @@
-"""The device of a simulated peer. It computes gradients, and determines the virtual time at which each part of a batch is finished.
+"""The device of a simulated peer. It computes gradients, and the virtual time at which each micro-batch (chunk) is finished.
 
 The rules are the same as in grapevine/training/trainer.py: the device computes one chunk after the other, until the round closes or until
 it has all chunks of the round (its quota).
@@ -32,9 +32,11 @@ from grapevine.training.stragglers import Slowness, TraceEnded
 class TaskGradients:
     """Computes the real gradients of a task for a simulated peer, in the order of its samples.
 
-    fuse: compute all chunks with the same parameters in one pass. This is much faster, and the sum of the gradients differs only by
-    rounding errors. Without it, the sum has the same bits as in a real run.
-    prefetcher: computes gradients in advance in a second process. It needs `fuse`."""
+    Args:
+        fuse: Whether to compute all micro-batches that use the same parameters in one pass. This is much faster, and changes the gradient
+            only by rounding errors. If False, the gradient is bitwise identical to that of a real run.
+        prefetcher: Computes gradients ahead of time in a second process. Requires `fuse`.
+    """
 
     def __init__(
         self,
@@ -153,9 +155,13 @@ class NoGradients:
 class Device:
     """The simulated device of one peer. All times are in seconds since the start of the run.
 
-    chunk_seconds: how long a chunk takes at normal speed.
-    quota_at: when the device has finished all chunks of the open round. It is infinite if no round is open.
-    seconds_computing: how long the device has computed, until the last call of `close` or `stop`."""
+    Args:
+        chunk_seconds: The duration of a micro-batch at normal speed.
+
+    Attributes:
+        quota_at: When the device finishes the last micro-batch of the open round. Infinite if no round is open.
+        seconds_computing: The total compute time up to the last `close` or `stop`.
+    """
 
     def __init__(
         self, gradients: TaskGradients | NoGradients, accumulator: Accumulator, slowness: Slowness, chunk_seconds: float
@@ -183,8 +189,10 @@ class Device:
         self.seconds_computing = 0.0
 
     def open(self, round: int, now: float, params: Tensor, samples_clock: int) -> float:
-        """Open a round as `Accumulator.open` does, and return `quota_at`. If the trace has too few lines, this is the time at which the
-        first chunk without a duration would begin."""
+        """Start accumulating the gradients of a round, and return when the last micro-batch will finish (`quota_at`).
+
+        If the trace is too short, return the start time of the first micro-batch for which it has no duration.
+        """
         self.accumulator.open(round, params, samples_clock)
         self._is_held = False
         self._num_needed, self._first_begin = self.accumulator.quota_chunks, now
@@ -252,7 +260,11 @@ class Device:
         return self.quota_at
 
     def close(self, round: int, now: float, reason: str, params: Tensor) -> Accumulated:
-        """Compute the gradients of the chunks that were finished in time, and close the round. params: the vector passed to `open`."""
+        """Compute the gradients of the micro-batches that finished in time, and close the round.
+
+        Args:
+            params: The vector that was passed to `open`.
+        """
         accumulator = self.accumulator
         self.seconds_computing += min(now, self.quota_at) - self._opened_at
         self._closed_at = now

@@ -1,5 +1,4 @@
-"""A simulated peer. It executes the actions of its `RoundInterpreter` (protocols/gossip/host.py) in virtual time, and
-delivers its messages."""
+"""A simulated peer, which executes the actions of its `RoundInterpreter` in virtual time and delivers its messages."""
 
 from __future__ import annotations
 
@@ -57,7 +56,7 @@ class Environment(Fabric, Protocol):
 
 
 class Sharing(Protocol):
-    """Makes the steps of a peer that shares its batches with the others (`SharedSteps`)."""
+    """The interface through which a simulated peer runs loader sharding. `SharedSteps` implements it."""
 
     def has_begun(self) -> bool: ...
 
@@ -75,11 +74,13 @@ class Sharing(Protocol):
 
 
 class SimPeer:
-    """A simulated peer. It is the `Driver` of its host, and the `Sender` of its control messages.
+    """A simulated peer. Implements `Driver` for its `RoundInterpreter`, and `Sender` for its control messages.
 
-    has_stopped: whether the peer has finished, left or crashed. Then it ignores all events.
-    sharing: makes the steps together with the other peers if they share their batches; otherwise None. has_finished: whether the peer has
-    then completed its training. It still sends its model to others that need it."""
+    Attributes:
+        has_stopped: Whether the peer finished, left or crashed. It then ignores all events.
+        sharing: Runs the steps under loader sharding. None for other algorithms.
+        has_finished: Whether the peer completed its training under loader sharding. It still sends its model to peers that need it.
+    """
 
     def __init__(
         self,
@@ -373,7 +374,7 @@ class SimPeer:
         return True
 
     def receive_closed(self, sender: int, closed: Closed) -> None:
-        """Handle the message that a peer has closed a round. sender: the neighbour that has forwarded the message."""
+        """Handle a CLOSED message that the neighbour `sender` forwarded."""
         if self.has_stopped or sender not in self._linked:
             return
         why = self.coordination.receive_closed(sender, closed, self._events.now)

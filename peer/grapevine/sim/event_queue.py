@@ -16,7 +16,12 @@ Callback: TypeAlias = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class EventQueue:
-    """now: the time of the current event, in seconds since the start of the run. stopped: ends `run` after the current event."""
+    """Runs scheduled callbacks in the order of their virtual time.
+
+    Attributes:
+        now: The time of the current event, in seconds since the start of the run.
+        stopped: Set this to make `run` return after the current event.
+    """
 
     __slots__ = ("_events", "_handled", "_times", "now", "stopped")
 

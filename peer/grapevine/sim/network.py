@@ -95,7 +95,12 @@ class NetworkModel:
         return self.latency(sender, receiver) + self.latency(receiver, sender)
 
     def _arrive(self, sender: int, receiver: int, now: float, transmitted: float, *, is_control: bool) -> float:
-        """now: when the message is sent. transmitted: when its last byte leaves the sender."""
+        """Return the arrival time of a message.
+
+        Args:
+            now: When the message is sent.
+            transmitted: When its last byte leaves the sender.
+        """
         arrived = transmitted + self.latency(sender, receiver)
         if self._network.jitter:
             arrived += self._rng.exponential(self._network.jitter)

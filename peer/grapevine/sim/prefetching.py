@@ -61,7 +61,12 @@ def is_useful(task: Task) -> bool:
 
 @dataclass(slots=True, eq=False)
 class GradientRequest:
-    """params [d] must not change until the request is taken or dropped. chunk: the result, None until it is finished."""
+    """A request to compute a gradient in the background.
+
+    Attributes:
+        params: [d] The parameters, which must not change until the request is taken or dropped.
+        chunk: The result, or None until it is ready.
+    """
 
     params: Tensor
     indices: Indices
@@ -107,7 +112,7 @@ class Prefetcher:
         self._waiting.clear()
 
     def _collect(self, seconds: float = 0.0) -> None:
-        """Read the result of the second process, and give it the next request. seconds: how long to wait for the result."""
+        """Wait up to `seconds` for the result of the second process, and send it the next request."""
         if self._process is None:
             return
         try:

@@ -44,7 +44,7 @@ class PartDevice(Device):
     def compute_part(
         self, round: int, effect: ComputePart, part: slice, params: Tensor, began: float, now: float
     ) -> Accumulated:
-        """Compute the gradient of a shard that started at the time `began` and is finished now. params: the parameters [d]."""
+        """Compute the gradient at `params` [d] of a shard that started at the time `began` and finishes now."""
         self._num_started += 1
         self.seconds_computing += now - began
         self.accumulator.open(round, params)
@@ -66,9 +66,13 @@ class CopiedState(NamedTuple):
 
 
 class PendingSum:
-    """The sum of the gradients of a large model. It ends when all members have begun it and exchanged their vectors.
+    """A simulated all-reduce of large gradients. It completes when all members have entered it and exchanged their vectors.
 
-    vectors: the gradients [d] that have arrived so far, by the number of the peer. mean, ends_at: the result, and when all have it."""
+    Attributes:
+        vectors: The gradients [d] contributed so far, by peer id.
+        mean: The result, or None until it is known.
+        ends_at: When all members have the result.
+    """
 
     def __init__(self) -> None:
         self.vectors: dict[int, Tensor] = {}
@@ -78,9 +82,12 @@ class PendingSum:
 
 
 class SharedSteps:
-    """Makes the steps of one simulated peer together with the others.
+    """Drives the loader-sharding protocol for one simulated peer.
 
-    all_steps: the objects of all peers, by number. sums: the sums of large vectors, which all peers share."""
+    Args:
+        all_steps: The `SharedSteps` of all peers, by peer id.
+        sums: The all-reduces of large vectors, shared by all peers.
+    """
 
     def __init__(
         self,
@@ -108,7 +115,7 @@ class SharedSteps:
         self._computed = 0  # samples of the current shard
         self._seconds = 0.0  # how long it took
         self._effect: AddUp | None = None
-        self._closes: deque[AllReducePlan] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of these sums have ended
+        self._closes: deque[AllReducePlan] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of them have ended
         self._rounded: dict[bool, Int8Codec] = {}  # for the own gradient, and for the mean
         self._donates_to: tuple[int, ...] = ()
         self._copies_from: tuple[int, int | None] | None = None  # the peer, and the step of its state
@@ -168,7 +175,7 @@ class SharedSteps:
             self._donate(machine)
 
     def end(self) -> None:
-        """Handle that this peer has reached the end of the training. The others end too."""
+        """End the training on this peer, which also ends it on the others."""
         self.steps.end(self._events.now)
         self._handle()
 
@@ -195,7 +202,7 @@ class SharedSteps:
         return not self._host.has_stopped and peer in self._environment.linked_peers(self._host.peer)
 
     def _handle(self) -> None:
-        """Send the messages of the protocol, and do what it demands."""
+        """Send the protocol's pending messages, and execute its events."""
         if self._host.has_stopped:
             return
         self.steps.drain(self._send, self._run_forward)
@@ -294,7 +301,7 @@ class SharedSteps:
         return sent
 
     def _time_of_exchanges(self, close: AllReducePlan) -> float:
-        """Return when all peers have the sum. Each sends its vector in parts to the others, and then the sum of one part to all."""
+        """Return when all peers have the result of an all-reduce, modelled as a reduce-scatter followed by an all-gather."""
         owners, num_bytes, network = close.owners, num_bytes_of(close.wire, close.size[0]), self._environment.network
         num_receivers = len(close.weights) + len(close.receivers)
         ends_at = self._events.now

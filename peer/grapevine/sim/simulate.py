@@ -23,11 +23,22 @@ def simulate(
     on_start: Callable[[], object] = lambda: None,
     progress: Callable[[Simulation], None] = lambda simulation: None,
 ) -> dict[str, Any]:
-    """Simulate a training run, and return its report. It has the fields of a real run, but its times are virtual. One more field,
-    `simulation`, contains the real seconds that the simulation took, the number of its events, and the exit code.
+    """Simulate a training run.
 
-    on_start: called when the options have been checked. For the other parameters, see `Simulation`. Raises Fatal if the options are
-    invalid."""
+    Args:
+        config: The options of the run.
+        exact: Whether to use the same micro-batches as a real peer, which is slower but gives bitwise identical gradients.
+        num_parameters: The model size to assume for `--task timing`, which has no model.
+        on_start: Called after the options are validated.
+        progress: Called after each evaluation.
+
+    Returns:
+        A report with the fields of a real run, in virtual time. The additional field `simulation` has the wall-clock duration, the number
+        of events and the exit code.
+
+    Raises:
+        Fatal: If the options are invalid.
+    """
     torch.set_num_threads(1)
     started = time.monotonic()
     try:

@@ -62,8 +62,7 @@ _Training = tuple[Tensor, Callable[[Tensor], Optimizer], TaskGradients | NoGradi
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Switch off Python's cyclic garbage collector. A simulation has millions of objects
-    and creates hardly any cycles, so the search would only take time."""
+    """Disable the cyclic garbage collector, which would scan a simulation's millions of objects and find hardly any cycles."""
     was_on = gc.isenabled()
     gc.disable()
     try:
@@ -84,13 +83,18 @@ class _NoOptimizer:
 
 
 class Simulation:
-    """One simulated training run. Raises the errors in `grapevine.assembly.parts.BAD_INPUT`.
+    """One simulated training run. Invalid input raises one of the errors in `grapevine.assembly.parts.BAD_INPUT`.
 
-    exact: compute the gradients in the same chunks as a real peer, so that the result has the same bits. Otherwise, all samples of a round
-    are computed in one pass if the model has no buffers. This is faster.
-    num_parameters: the assumed size of the model with `--task timing`, which has no model. The size of messages depends on it.
-    progress: called after each evaluation.
-    rounds: how many rounds the fastest peer has finished."""
+    Args:
+        config: The options of the run.
+        exact: Whether to use the same micro-batches as a real peer, for bitwise identical gradients. Otherwise a model without buffers
+            computes all samples of a round in one pass, which is faster.
+        num_parameters: The model size to assume for `--task timing`, which has no model. It determines the message sizes.
+        progress: Called after each evaluation.
+
+    Attributes:
+        rounds: The number of rounds that the fastest peer has finished.
+    """
 
     @_without_garbage_collection()
     def __init__(
@@ -182,8 +186,13 @@ class Simulation:
         return self._linked[peer]
 
     def vector_bytes(self, vector: Tensor, num_members: int = 0) -> int:
-        """Return how many bytes a vector takes in a message. With the task `timing`, all vectors are empty, so the size is computed from
-        num_parameters. num_members: how many peers form the ring of the sender, if not all."""
+        """Return the size of a vector on the wire, in bytes.
+
+        The task `timing` has empty vectors, so their size is derived from `num_parameters`.
+
+        Args:
+            num_members: The size of the sender's ring, if it does not contain all peers.
+        """
         if self._sized:
             return vector.numel() * vector.element_size()
         return self._full_bytes // self._num_shards(num_members or len(self.peers))
@@ -211,7 +220,7 @@ class Simulation:
         return True
 
     def training_ended(self, peer: SimPeer) -> None:
-        """End the rounds of this peer, because the peers that share their batches have completed the training."""
+        """End this peer's rounds, because the training with loader sharding is complete."""
         if not peer.has_finished:
             assert peer.sharing is not None
             peer.has_finished, peer.ended_at = True, self.event_queue.now
@@ -219,8 +228,7 @@ class Simulation:
             self._count_stopped_peer()
 
     def broken(self, peer: SimPeer, error: RoundBroken | Fatal) -> None:
-        """End the run, because a peer can't finish a round. If it needs another peer that has left in order, the run has only ended.
-        Otherwise the run counts as failed. Real runs have the same rule."""
+        """End the run because a peer can't finish a round. Like a real run, it fails unless a required peer left gracefully."""
         if isinstance(error, Fatal):
             self._fail(error)
         elif error.reason == "left" or peer.coordination.members.has_left(error.peer):  # its record may be in flight
@@ -301,7 +309,7 @@ class Simulation:
         return observation
 
     def _mean_round(self) -> float:
-        """Return the mean round number of the peers that have not crashed. If one of them has the model of the run, return its number."""
+        """Return the mean round of the surviving peers. With a parameter server, return its round; with loader sharding, the highest."""
         rounds = {i: self.peers[i].round for i in self.alive()}
         if self.config.method.shares_batches:
             return max(rounds.values())
@@ -313,8 +321,10 @@ class Simulation:
         return [peer.peer for peer in self.peers if peer.peer not in self.crashed]
 
     def models(self) -> Tensor:
-        """Return the models [n, d] of all peers that have not crashed. If the peers share their batches, all have the model of the peer
-        with the most steps, because others may only be late."""
+        """Return the models [n, d] of all peers that have not crashed.
+
+        With loader sharding, each row is the model of the peer with the most steps, because the others only lag behind it.
+        """
         alive = self.alive()
         if alive and self.config.method.shares_batches:
             return self._params[max(alive, key=lambda i: self.peers[i].round)].expand(len(alive), -1)

@@ -298,7 +298,7 @@ class Algorithm(ABC):
 
     @property
     def samples_of_workers(self) -> Mapping[int, int]:
-        """For the server of async-sgd: how many samples of each worker are in updates. A worker gets its number only later."""
+        """Return how many samples of each worker the async-sgd server has applied. The workers' own counts lag behind."""
         return {}
 
     def model_to_share(self) -> Tensor:
@@ -315,11 +315,11 @@ class Algorithm(ABC):
         return frozenset()
 
     def required_role(self, peer: int) -> str:
-        """Return "" if this peer can continue without that one. Otherwise return a text such as "its parameter server"."""
+        """Return the role in which this peer needs `peer`, such as "its parameter server", or "" if it can continue without it."""
         return ""
 
     def waits_whole_round_for(self, peer: int) -> bool:
-        """Return whether the vector of that peer has time until the time-out of the round, and not only until an adaptive deadline."""
+        """Return whether to wait for the vector of `peer` until the round timeout, instead of an adaptive deadline."""
         return self.delivery is Delivery.EVERY_MESSAGE
 
     def contribution_scale(self, done: Accumulated) -> float:

@@ -136,7 +136,7 @@ def decode(data: bytes) -> BroadcastFrame | None:
 
 
 class InvalidFrame(Exception):
-    """A neighbour sent a message that no correct peer sends. The host must close the connection to it."""
+    """A neighbour sent a message that no correct peer sends. The caller must close the connection to it."""
 
 
 @dataclass(slots=True)
@@ -151,7 +151,8 @@ class NeighborState:
         in_flight: (time of sending, bytes) of the messages without an acknowledgement.
         window: The limit of `bytes_in_flight`.
         least_delays: The shortest time until an acknowledgement in the last period of DELAY_SECONDS, and in the one since `measured_at`.
-        received, acknowledged: How many messages have arrived from the neighbour, and how many it has acknowledged.
+        received: How many messages have arrived from the neighbour.
+        acknowledged: How many messages the neighbour has acknowledged.
     """
 
     peer: int

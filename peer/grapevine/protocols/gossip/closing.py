@@ -23,7 +23,7 @@ from grapevine.members.deadlines import median_and_mad
 #: Neighbours stop waiting for a peer that is this many rounds behind them. The peer then skips rounds until it has caught up. A difference
 #: of one round is normal: one peer has already finished its batch, and its neighbour still works on the round before.
 LEFT_BEHIND = 2
-#: With `Patient`, a straggler is late by this factor.
+#: `Patient` treats a peer as a straggler once its round takes this many times as long as expected.
 STRAGGLING = 1.5
 
 
@@ -45,10 +45,12 @@ ClosedSentAt: TypeAlias = Literal["batch", "close", "never"]
 
 
 class RoundView(Protocol):
-    """The state of the open round of a peer.
+    """The state of a peer's open round, as a closing policy sees it.
 
-    own_done: whether this peer has finished its batch.
-    ahead: the newest round that any other peer has closed, minus this round. Negative if none is known to have closed this round."""
+    Attributes:
+        own_done: Whether this peer has finished its batch.
+        ahead: The newest round that any other peer has closed, minus this round. Negative if no peer is known to have closed this round.
+    """
 
     @property
     def opened_at(self) -> float: ...
@@ -60,7 +62,7 @@ class RoundView(Protocol):
     def ahead(self) -> int: ...
 
     def neighbors_ahead(self) -> int:
-        """Return the same as `ahead`, but only for the neighbours."""
+        """Return the newest round that any neighbour has closed, minus this round."""
 
     def waits(self) -> bool:
         """Return whether the round still waits for another peer. Peers that are lost or did not meet a deadline do not count."""
@@ -196,20 +198,21 @@ class Deadline(ClosingPolicy):
 
 
 class Patient(ClosingPolicy):
-    """Another policy, but a peer gives up its round only if it is a straggler: if it needs clearly longer than that policy allows, and than
-    usual. Otherwise a small site would end each round of a large one.
+    """Wraps a closing policy so that it cuts a round short only if this peer is a straggler.
 
-    In a ring, the others wait for this decision.
+    A straggler takes clearly longer than both its usual time and the time that the wrapped policy allows. Otherwise a site with little data
+    would cut short every round of a larger site. In a ring, the other peers wait for this decision.
 
     Args:
-        usual: Returns the seconds that this peer needs for a round, or 0.
-        limit: It keeps a round open for at most this many seconds.
+        policy: The wrapped policy.
+        usual: Returns this peer's typical round duration in seconds, or 0 if unknown.
+        limit: The longest duration, in seconds, to which a round is extended.
     """
 
     def __init__(self, policy: ClosingPolicy, usual: Callable[[], float], limit: float) -> None:
         self.needs_every_message, self.closed_sent_at = policy.needs_every_message, policy.closed_sent_at
         self._policy, self._usual, self._limit = policy, usual, limit
-        self._due: dict[float, float] = {}  # by the time at which the round has opened
+        self._due: dict[float, float] = {}  # the round's opening time -> its extended deadline
 
     def decide(self, view: RoundView, now: float) -> CloseReason | None:
         if (reason := self._policy.decide(view, now)) is None or view.own_done:
@@ -227,7 +230,7 @@ class Patient(ClosingPolicy):
 
 
 class PatientNeighbor(Patient):
-    """`Patient` for a graph, in which the others can continue without this peer. It then hurries to reach their round."""
+    """A `Patient` policy for gossip graphs. Once a neighbour has closed a later round, it stops extending rounds in order to catch up."""
 
     def decide(self, view: RoundView, now: float) -> CloseReason | None:
         return self._policy.decide(view, now) if view.neighbors_ahead() >= 1 else super().decide(view, now)
@@ -296,10 +299,12 @@ class ClosedRounds:
 
 
 def make_closing(name: str, *, quorum: float = 0.5, seconds: float | None = None) -> ClosingPolicy:
-    """Return the policy with that name, or `none` for algorithms without common rounds.
+    """Create a closing policy.
 
     Args:
-        quorum, seconds: Options of two of them.
+        name: The value of `--closing`, or "none" for algorithms without common rounds.
+        quorum: The fraction of neighbours that the policy `quorum` waits for.
+        seconds: The timeout of the policy `deadline`, or None for an adaptive one.
     """
     policies: dict[str, ClosingPolicy] = {
         "barrier": Barrier(),

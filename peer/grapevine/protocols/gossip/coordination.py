@@ -30,7 +30,7 @@ from grapevine.members.records import (
 from grapevine.protocols.gossip.closing import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
 from grapevine_topology import RandomGraphSchedule, Schedule
 
-#: If `receive_closed` returns one of these values, the round may end now, so the host must call `decide`.
+#: If `receive_closed` returns one of these values, the round may end now, so the caller must call `decide`.
 MAY_END_ROUND: Final = ("new", "future")
 #: A neighbour that is more than this many rounds behind has missed CLOSED messages. This peer then sends it the newest ones again.
 STALE_ROUNDS: Final = 2
@@ -65,11 +65,12 @@ class Coordination:
     Attributes:
         payload_means_closed: Whether a vector of round k proves that its sender has closed round k, and not only the round before.
         idle: The peers that compute no gradients. No peer waits for them.
-        process, all_train: See `Member` and `Members`.
+        process: The id of this peer's process.
+        all_train: Whether peers without a record count as training, which simulations assume.
         closed_by: The peer that closed the last round first, according to the messages that have arrived.
         waited_for: The peers for which this peer waited last in the last round, after it had finished its own batch.
-        has_begun: Whether another peer trains.
-        is_late: Whether the others began without this peer. Both are valid until this peer trains.
+        has_begun: Whether another peer is training. Valid only until this peer starts training.
+        is_late: Whether the others began without this peer. Valid only until this peer starts training.
     """
 
     peer: int
@@ -126,7 +127,7 @@ class Coordination:
     # the round
 
     def open(self, now: float) -> None:
-        """Begin the current round. The host calls this when the computation of the first gradient starts."""
+        """Begin the current round. Call this when the computation of the first gradient starts."""
         self.opened_at, self.is_open, self._sent_closed, self._was_first = now, True, False, False
         graph = self.schedule.control_graph(self.round)
         if graph is not self._graph:
@@ -138,9 +139,9 @@ class Coordination:
             self._record_closed(Closed(origin, self.round), self.peer, now)
 
     def decide(self, own_done: bool | None, now: float) -> tuple[CloseReason | None, float]:
-        """Return (the reason to end the round now or None, when the host must call this again at the latest). Send CLOSED if it is due.
+        """Return (the reason to end the round now or None, when to call this again at the latest). Send CLOSED if it is due.
 
-        The host must also call this after each change, and when this peer has finished its batch.
+        Also call this after each change, and when this peer has finished its batch.
 
         Args:
             own_done: None for a peer that computes no gradients. Its batch counts as finished when all other peers have closed the round.
@@ -468,9 +469,11 @@ class Coordination:
         return changes
 
     def receive_payload(self, sender: int, round: int, now: float) -> str | None:
-        """Handle the beginning of a vector, which proves that its sender has closed a round. Return the same as `receive_closed`.
+        """Handle the start of an incoming vector as an implicit CLOSED message from its sender.
 
-        Return None if the vector proves nothing about the current round or a later one."""
+        Returns:
+            The kind of that message (see `ClosedRounds.record`), or None if the vector proves nothing about the current or a later round.
+        """
         self._message_arrived(sender)
         if not self._has_rounds:
             self.requests[sender] = round

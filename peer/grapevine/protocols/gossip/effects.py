@@ -1,7 +1,7 @@
-"""Effects: the actions that a training algorithm asks its host to do, such as "compute gradients" or "exchange these vectors".
+"""Effects: the actions that a training algorithm requests, such as "compute gradients" or "exchange these vectors".
 
-One round of an algorithm is a generator that yields effects. The host (host.py) carries out each effect, and sends the answer back into the
-generator. So an algorithm needs no clock, socket or thread.
+One round of an algorithm is a generator that yields effects. `RoundInterpreter` (host.py) executes each effect, and sends the answer back
+into the generator. So an algorithm needs no clock, socket or thread.
 
     effect                    answer
     Accumulate, FinishStep    Accumulated
@@ -40,27 +40,33 @@ class Accumulate:
 
 @dataclass(frozen=True, slots=True)
 class FinishStep:
-    """Effect: wait at most so many seconds until the trainer has made its step, and close the batch that `Accumulate` has kept open."""
+    """Effect: wait up to `seconds` for the trainer's step, and then close the batch that `Accumulate` kept open."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class ComputePart:
-    """Effect: compute the gradient of this peer's part of a batch that all peers share. The host chooses the parts according to the speeds
-    of the peers (grapevine/protocols/shared_batches). The part is empty if this peer is late. After `MoreRows`, it has rows of a straggler.
+    """Effect: compute the gradient of this peer's shard of a global batch.
 
-    position: how many samples of the run come before this batch. num_samples: the size of the whole batch."""
+    Shard sizes follow the peers' throughput (grapevine/protocols/shared_batches). The shard is empty if this peer is behind. After
+    `MoreRows`, it contains a straggler's samples.
+
+    Attributes:
+        position: The number of samples in the run before this batch.
+        num_samples: The global batch size.
+    """
 
     position: int
     num_samples: int
 
 
 class AddUp(NamedTuple):
-    """Effect: add up the gradients of all peers for the same batch (grapevine/protocols/shared_batches).
+    """Effect: all-reduce the peers' gradients of a global batch (grapevine/protocols/shared_batches).
 
-    gradient [d]: the mean gradient of this peer's part. The host writes the answer into this vector.
-    weight: how much the gradient counts, usually the number of its samples. 0: this peer has no gradient, and only receives the answer.
+    Attributes:
+        gradient: [d] The mean gradient of this peer's shard. It is overwritten with the result.
+        weight: Its weight in the mean, usually the number of samples. With 0, this peer only receives the result.
     """
 
     gradient: Tensor
@@ -69,11 +75,13 @@ class AddUp(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BatchGradient:
-    """The answer to `AddUp`. All peers get the same one.
+    """The result of `AddUp`: the gradient of the global batch, which is identical on all peers.
 
-    gradient [d]: the weighted mean of the gradients of all peers. It has no meaning if the weight is 0.
-    weight: the sum of the weights. 0: no peer has a gradient, so there is no step.
-    has_own: whether the gradient of this peer came in time."""
+    Attributes:
+        gradient: [d] The weighted mean of the peers' gradients. Undefined if `weight` is 0.
+        weight: The sum of the weights. If it is 0, no peer had a gradient, and the step is skipped.
+        has_own: Whether this peer's gradient arrived in time to be included.
+    """
 
     gradient: Tensor
     weight: float
@@ -82,9 +90,11 @@ class BatchGradient:
 
 @dataclass(frozen=True, slots=True)
 class MoreRows:
-    """The other answer to `AddUp`: this peer must compute rows of a straggler with another `ComputePart`, and then repeat `AddUp`.
+    """An answer to `AddUp` that asks this peer to compute a straggler's samples with another `ComputePart`, and then repeat `AddUp`.
 
-    keeps: whether the rows that it has computed so far stay in its gradient. If not, other peers have them."""
+    Attributes:
+        keeps: Whether to accumulate onto the previous gradient. If False, other peers have taken over that gradient's samples.
+    """
 
     keeps: bool
 
@@ -117,20 +127,20 @@ class Exchange(NamedTuple):
 
 
 class Gather(NamedTuple):
-    """Effect: receive vectors from several peers. Each of them then waits until this peer sends it a `Reply`.
+    """Effect: receive vectors from several peers, each of which then waits for a `Reply`.
 
-    Each of these peers must yield an `Exchange` of phase 0, which sends a vector to this peer and receives one from it, with the same value
-    of `atomic`.
+    Each sender must yield an `Exchange` of phase 0 that sends a vector to this peer and receives one from it, with the same value of
+    `atomic`.
 
-    receive[j]: the number of float32 elements of the vector that peer j sends.
-    enough: how many vectors are enough for an answer. The answer comes as soon as they have arrived, or when no other peer can send one any
-    more. None: the answer comes when all vectors have arrived or are lost.
-    stamps[j]: the round number of peer j to which its vector must belong. Default: the round number of this peer.
-    any_round: accept vectors of all rounds. Then no peer has to send a vector, and a peer that sends nothing is not reported as lost.
+    The answer contains all received vectors that have no reply yet, in the order of arrival. The algorithm may modify them until its first
+    effect after the reply. A vector that is too late for this round is accepted in a later one, unless this peer already replied to its
+    sender.
 
-    The answer contains all vectors that have arrived and have no reply yet, in the order of arrival. The algorithm may change them until
-    its first effect after the reply. A vector that arrives too late for this round is accepted in a later one, unless this peer has sent a
-    reply to its sender before.
+    Attributes:
+        receive: The number of float32 elements to expect from each peer.
+        enough: Return as soon as this many vectors have arrived, or no more can arrive. None waits until each has arrived or is lost.
+        stamps: For each sender, the round to which its vector must belong. The default is this peer's round.
+        any_round: Whether to accept vectors of any round. Sending is then optional, so a silent peer is not reported as lost.
     """
 
     receive: Mapping[int, int]
@@ -141,11 +151,15 @@ class Gather(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """Effect: send each peer j of a `Gather` the vector send[j] [k], even if its own vector has not arrived.
+    """Effect: reply to the peers of a `Gather`, even to those whose vectors have not arrived.
 
-    The answer is an `Inbox` without vectors. Its `lost` contains the peers that have not received the reply. An atomic exchange with
-    such a peer counts on neither end.
-    waits: whether the answer comes only when all vectors are sent. Otherwise send[j] must not change until peer j sends its next vector."""
+    The answer is an `Inbox` without vectors. Its `lost` lists the peers that did not receive the reply. An atomic exchange with such a peer
+    counts on neither end.
+
+    Attributes:
+        send: The vector [k] for each peer.
+        waits: Whether to block until all vectors are sent. If False, send[j] must not change until peer j sends its next vector.
+    """
 
     send: Mapping[int, Tensor]
     waits: bool = True
@@ -174,9 +188,14 @@ class Either(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GetView:
-    """Effect: wait until the peers agree on the `View` for the next sum. failed: why the last attempt in this round has failed.
+    """Effect: wait until the peers agree on the members (`View`) of the next all-reduce.
 
-    The answer is None if another peer has finished the sum with the contribution of this one. The host has then copied its state."""
+    The answer is None if another peer already completed the all-reduce with this peer's contribution. In that case, this peer has copied
+    that peer's state.
+
+    Attributes:
+        failed: The error of the previous attempt in this round, if any.
+    """
 
     failed: Exception | None = None
 
@@ -216,7 +235,12 @@ class Accumulated(NamedTuple):
 
 
 class EitherAnswer(NamedTuple):
-    """done: the gradients of the batch, or None if the trainer still computes them. inbox: the vectors that have arrived."""
+    """The result of `Either`.
+
+    Attributes:
+        done: The gradients of the batch, or None if the trainer is still computing them.
+        inbox: The vectors that have arrived.
+    """
 
     done: Accumulated | None
     inbox: Inbox
@@ -224,7 +248,13 @@ class EitherAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The peers of a sum, in their order along the ring. epoch: greater than in all earlier views. id: no other view has it."""
+    """The agreed membership of a ring all-reduce.
+
+    Attributes:
+        epoch: A counter that is greater than in all earlier views.
+        members: The peers in ring order.
+        id: The unique id of the view.
+    """
 
     epoch: int
     members: tuple[int, ...]

@@ -50,7 +50,7 @@ class PlainMixing:
         return Exchange.swap(plan.neighbors, self._x)
 
     def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
-        """Average the model of this peer with the received ones, in place. done: the computation of this round, for the result."""
+        """Average this peer's model with the received ones, in place, and return an `Update` that reports the work `done`."""
         accepted, lost = self._outliers.filter_inbox(self._x, inbox)
         self_weight, weights = mixing_weights(plan, accepted)
         mix_(self._x, self_weight, weights, accepted)

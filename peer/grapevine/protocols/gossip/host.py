@@ -1,16 +1,15 @@
 """The interpreter that runs the rounds of all algorithms, for real and for simulated peers. It has no clock, socket or thread.
 
-An algorithm yields effects (effects.py).
-`RoundInterpreter` contains the rules for them: when a round closes, how long a peer waits for a neighbour,
-what happens after a loss, and how the time of a round is counted. It turns each effect into simple actions, which a driver executes. The
-drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
+An algorithm yields effects (effects.py). `RoundInterpreter` contains the rules for them: when a round closes, how long a peer waits for a
+neighbour, what happens after a failure, and how the time of a round is counted. It turns each effect into simple actions, which a driver
+executes. The drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
 
     host.begin()
     result = None
     while not isinstance(action := host.resume(now, result), RoundReport):
         result = ...  # execute the action
 
-If the host or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
+If `resume` or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
 links to `Coordination`, and changes of exchanges to `Exchanger`.
 """
 
@@ -115,8 +114,8 @@ class CatchUp:
     sources: Sequence[int]
 
 
-#: The driver also executes the effects of other protocols. The result is the answer for the algorithm, with one exception. `ComputePart`:
-#: None if the trainer must compute the shard as its next batch.
+#: Effects of other protocols, which the driver executes directly. Its result is passed to the algorithm. For `ComputePart`, it may return
+#: None instead, which makes the trainer compute the shard as its next batch.
 Delegated: TypeAlias = Publish | ComputePart | AddUp
 Wait: TypeAlias = WaitForChange | WaitForExchanges
 Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
@@ -147,7 +146,8 @@ class RoundSettings:
 
     Attributes:
         drains: Whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
-        round_timeout, start_timeout: The options of these names, in seconds.
+        round_timeout: The value of `--round-timeout`, in seconds.
+        start_timeout: The value of `--start-timeout`, in seconds.
         bounds: The shortest and the longest time to wait for the vector of a neighbour.
     """
 
@@ -171,9 +171,12 @@ class RoundInterpreter:
         views: The agreement on the members of the ring; None for algorithms without a ring.
         is_sum_broken: Whether the all-reduce in progress can't be completed, because a member of the ring was lost.
         gradients: What the trainer has computed in this round, or None.
-        waited: For each neighbour, how many seconds rounds have waited for exchanges of which the one with this neighbour ended last.
-        began, computing, accumulating, exchanging, mixing: The times of this round so far, in seconds. They become the fields of its
-            `Timing`.
+        waited: The total seconds spent waiting for each neighbour. A wait is attributed to the neighbour whose exchange ended last.
+        began: When this round began.
+        computing: Seconds of this round spent computing gradients.
+        accumulating: Seconds from the start of the first gradient until the round closed.
+        exchanging: Seconds of this round spent exchanging vectors.
+        mixing: Seconds of this round spent in the algorithm's own calculations.
     """
 
     def __init__(
@@ -368,7 +371,8 @@ class RoundInterpreter:
         """Return the gradients of a round that has closed.
 
         Args:
-            opened_at, computed_until: From when until when the trainer has computed.
+            opened_at: When the trainer started computing.
+            computed_until: When it stopped.
         """
         if self.settings.drains and (yield FinishChunk()):
             computed_until = self._now

@@ -103,7 +103,7 @@ class Outliers:
         return self.refusal_of_pieces(peer, cut, kind)
 
     def refusal_of_pieces(self, peer: int, vectors: Iterable[tuple[Tensor, Tensor]], kind: int = MODELS) -> str | None:
-        """Return the same as `refusal`, for pairs of pieces (of this peer, of the neighbour)."""
+        """Return why two vectors may not be averaged, or None if they may. They are given as pairs of slices (local, neighbour's)."""
         histories = self._histories.setdefault(peer, {})
         history = histories.setdefault(kind, _History())
         between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())

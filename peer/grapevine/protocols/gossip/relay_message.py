@@ -81,7 +81,7 @@ def threshold(sample: Tensor, size: int) -> float:
 
 
 def limit_positions(positions: NDArray[np.int64], size: int) -> NDArray[np.int64]:
-    """Thin out the positions if there are more than twice as many as usual. With optimizers that use only signs, all changes are equal."""
+    """Subsample the positions if there are more than twice the usual number, as when a sign-based optimizer makes all changes equal."""
     most = 2 * max(size // FRACTION, LEAST_VALUES)
     return positions if len(positions) <= most else positions[:: -(-len(positions) // most)]
 

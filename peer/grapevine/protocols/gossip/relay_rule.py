@@ -51,7 +51,7 @@ LONGEST_DELAY: Final = 16
 PIECE: Final = 1 << 17
 #: The number of random elements from which `step` estimates the threshold for the largest changes.
 SAMPLED: Final = 1 << 14
-#: The rare changes of a very slow process with different data must not lead beyond the minimum of the loss. So weights have this limit.
+#: The cap on the weight of a change. With non-IID data, the rare updates of a very slow process could otherwise overshoot the minimum.
 LARGEST_WEIGHT: Final = 4.0
 #: If another process reports a speed that is more than this many times the speed of this process, this limit is used instead.
 FASTEST: Final = 1000.0
@@ -85,10 +85,10 @@ class Relay:
     """The state of one process.
 
     Args:
-        num_processes: The number of processes at the start of the run.
+        num_processes: The number of processes at the start of the run, including this one.
 
     Attributes:
-        num_active: The number that train now. Both include this one.
+        num_active: The number of processes that are training now, including this one.
         applied: For each origin, the number of the last message that is in the model.
         progress: For each origin, its contribution in samples.
         weight: The factor w of the last change of this process.
@@ -116,7 +116,8 @@ class Relay:
         """Handle a finished batch, and the messages that have arrived since the last one. Return the message for the others.
 
         Args:
-            before, model: [d] before and after the step of the optimizer. The method reduces this step, and adds the changes of the others.
+            before: [d] The model before the optimizer step.
+            model: [d] The model after it. This method rescales the step in place, and adds the changes of the other processes.
         """
         for origin, _, message in arrived:
             self._receive(origin, message, now)

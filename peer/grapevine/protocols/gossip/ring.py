@@ -59,7 +59,7 @@ COUNT_BYTES = 4
 
 
 class Float32Shards:
-    """The shards of `total` [d + 1] in fp32. A shard is its own payload, so the own vector is not copied. s: the number of a shard."""
+    """Splits the all-reduce buffer `total` [d + 1] into fp32 shards, which are sent without a copy. Methods take the shard index `s`."""
 
     def __init__(self, total: Tensor, num_peers: int) -> None:
         self._shards = list(total.tensor_split(num_peers))

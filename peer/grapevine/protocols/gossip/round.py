@@ -1,4 +1,4 @@
-"""The report of a finished round, from which metrics, log, web page and summary are computed. Also `advance`."""
+"""The report of a finished round, which feeds the metrics, log, web page and summary, and `advance`, which steps through a round."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from grapevine_topology import RoundPlan
 class Timing(NamedTuple):
     """How long one round of a peer took, and how this time was used. All values are in seconds on the host's clock.
 
-    Computing, waiting, exchanging and mixing do not overlap. The rest of `total` is overhead of the host.
+    Computing, waiting, exchanging and mixing do not overlap. The rest of `total` is Grapevine overhead.
 
     Attributes:
         began: When the round began, counted from the start of training.
@@ -85,7 +85,10 @@ class RoundReport(NamedTuple):
 
 
 def data_weight(update: Update, state: PeerState) -> float:
-    """Return the batches of this peer, divided by `Update.divisor`. With weighting `peers`, an unfinished one counts as whole."""
+    """Return the weight of this peer's data in an update: its number of batches, divided by `Update.divisor`.
+
+    With the weighting `peers`, a partial batch counts as a full one.
+    """
     batches = update.accumulated.num_samples / state.batch_size
     return (batches if state.weighting == "samples" else math.ceil(batches)) / update.divisor
 

@@ -48,14 +48,15 @@ def state_of(proposal: Proposal) -> StateId:
 
 
 class Views:
-    """The agreement, for one peer. The host must call `update` after each change of the records or links.
+    """One peer's side of the agreement on the ring's members. Call `update` after each change of the records or links.
 
     Args:
         state: Returns the id of the training state of this peer.
 
     Attributes:
         view: None until the peers agree.
-        target, target_round: The state and the round with which the peers of the view continue.
+        target_round: The round in which the members of the view continue.
+        target: The training state from which they continue.
         sources: The peers that have this state.
         is_current: Whether this peer has this state. Otherwise it must copy the state.
         is_assumed: Whether the view is that of `assume_all`. Set this to False when a link is lost or another peer makes a proposal.
@@ -126,9 +127,7 @@ class Views:
 
     @property
     def is_sum_broken(self) -> bool:
-        """Whether the current all-reduce can't be finished, because one of its peers has proposed another view and does not have the
-        result.
-        """
+        """Whether the current all-reduce can't finish, because a member without the result proposed another view."""
         before, view = self._summing_from, self._agreed
         if before is None or view is None:
             return False

@@ -1,4 +1,4 @@
-"""The end of the training on one machine: it gets the final model, or stays until the others have it.
+"""Ends the training on one peer: it fetches the final model, or stays until the others have it.
 
 A task that reaches its limit ends the training of all peers. A script that ends only leaves, unless it is the last one that runs steps.
 Then the idle peers copy its model.
@@ -98,7 +98,7 @@ class Ending:
             self.finish()
 
     def finish(self) -> None:
-        """Let the loop end. If it does not have the final state, it copies this state first, unless its output is hidden."""
+        """End the local loop. A peer that lacks the final state copies it first, unless it is a secondary process with hidden output."""
         replica = self._replica
         if replica.is_member or self._is_secondary:
             self.release_donor()

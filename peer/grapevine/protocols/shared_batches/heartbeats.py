@@ -38,8 +38,8 @@ class Heartbeats:
     def silent_at(self) -> float | None:
         """When the leader times out, or None if this peer expects no heartbeats.
 
-        On a slow link, they wait for seconds behind the bytes of a large vector. So during a transfer, only the end of the link or the
-        deadline of the transfer shows that the leader is lost.
+        On a slow link, heartbeats can queue for seconds behind a large vector. So during a transfer, the leader counts as lost only if the
+        connection closes or the transfer times out.
         """
         replica = self._replica
         if replica.sums.running or replica.copy is CopyState.FETCHING:

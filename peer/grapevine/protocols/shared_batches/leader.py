@@ -44,7 +44,7 @@ from grapevine.protocols.shared_batches.rules import Rules
 REJOIN_SECONDS: Final = 1.0
 #: Gradients of at most this many bytes are sent to the leader. Larger ones are sent directly between all peers.
 SMALL_BYTES: Final = 1 << 17
-#: The same between processes of one host. There, the number of messages costs more than the bytes that pass through the leader.
+#: The corresponding limit if all peers are on one host, where the number of messages matters more than the bytes through the leader.
 LOCAL_BYTES: Final = 1 << 18
 #: The leader sends a heartbeat if a step takes longer than this.
 BEAT_SECONDS: Final = 0.15
@@ -157,7 +157,7 @@ class Leader:
             self._start = self._start._replace(min_machines=min_machines)
 
     def go_away(self) -> bool:
-        """Let the loop of this peer run steps alone, unless another peer participates or waits. Return whether it may."""
+        """Let the local loop train alone, bypassing the leader, unless another peer is active or waiting. Return whether it may."""
         is_alone = self.roster.machines.keys() == {self.slot} and not self.roster.pending and self.origin.step > 0
         self.is_away |= is_alone
         return is_alone
@@ -168,7 +168,7 @@ class Leader:
         self.history.add_unseen(num_steps)
 
     def pause(self, now: float) -> None:
-        """End no step before `resume`, or until some time has passed, because this leader has met another one."""
+        """Stop completing steps until `resume` or a timeout, because a second leader was discovered."""
         self._paused_until = now + RIVAL_SECONDS
 
     def resume(self, now: float) -> None:
@@ -406,7 +406,7 @@ class Leader:
         self._send(slot, Welcome(origin, donor, self.planner.plan))
 
     def _go_back(self) -> None:
-        """Continue with the newest state that a peer has, because none of them has the current one."""
+        """Roll back to the newest state that any peer has, because no peer has the current one."""
         slot, join = max(self.roster.pending.items(), key=lambda pair: (pair[1].origin or Origin(), -pair[0]))
         if join.origin is not None:
             self.history.jump_to(join.origin)

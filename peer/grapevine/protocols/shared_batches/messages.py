@@ -24,7 +24,7 @@ def _parts(value: dict[int, ShardRange]) -> dict[int, ShardRange]:
     return parts
 
 
-#: It is sent after the header.
+#: A tensor that is sent as raw bytes after the header.
 Vector: TypeAlias = Tensor | None
 #: Ranges of samples of a batch, each with its start and its stop.
 Rows: TypeAlias = tuple[tuple[Number, Number], ...]
@@ -35,8 +35,9 @@ class Origin(NamedTuple):
 
     Attributes:
         step: The number of the next step.
-        leader, term: The leader that made the last step (`leader_id`), and its term. Before the first step, `term` can be a digest of the
-            state. So peers that begin with the same state do not copy it.
+        leader: The `leader_id` of the leader that completed the last step.
+        term: That leader's election term. Before the first step, it can be a digest of the state instead, so that peers with identical
+            initial states need no copy.
     """
 
     step: Number = 0
@@ -85,7 +86,7 @@ class Hello(NamedTuple):
 
     Attributes:
         leader: -1 if the sender does not train yet.
-        is_answer: The sender and the receiver both lead peers, and the sender makes no further step before one of them gives up.
+        is_answer: Whether this answers a competing leader. The sender then pauses until one of the two steps down.
     """
 
     term: Number
@@ -118,7 +119,7 @@ class Join(NamedTuple):
 
     @property
     def shrinkage(self) -> float:
-        """About how many times `num_elements` would be larger without `--compress`, at most."""
+        """An approximate upper bound on the factor by which `--compress` reduces `num_elements`."""
         return max(self.ratio / 4, 1.0)
 
 
@@ -199,7 +200,8 @@ class Done(NamedTuple):
     """The result of a step.
 
     Attributes:
-        before, after: The state of the model before and after it.
+        before: The model state before the step.
+        after: The model state after the step.
         donates_to: The peers to which the receiver must send its state after this step.
         vector: The mean gradient; None if the peers have exchanged it in this attempt (`AllReducePlan`), or if no peer has a gradient.
         kind: The kind of the gradients.
@@ -274,7 +276,7 @@ class End(NamedTuple):
 
     Attributes:
         donor: A peer that has the final model.
-        leader: The leader of this peer. Those with another one have trained apart from it, and have another model.
+        leader: That peer's leader. Peers with a different leader trained separately, so their model differs.
         step: The number of its steps. A peer that has missed some and counts its own may have made more.
     """
 

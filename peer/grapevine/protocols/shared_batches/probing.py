@@ -17,8 +17,8 @@ from grapevine.protocols.shared_batches.messages import Join, Probe
 
 #: A link is slow below this many bytes per second.
 SLOW_BYTES: Final = 60e6
-#: A burst has this many messages of this many elements. After each idle period, the messages are twice as large, up to the limit, because a
-#: connection over a long distance begins slowly.
+#: A burst has NUM_PROBES messages of PROBE_ELEMENTS elements. Their size doubles after each idle period, up to MAX_PROBE_ELEMENTS, because
+#: a high-latency connection takes time to reach its full bandwidth.
 NUM_PROBES: Final = 13
 PROBE_ELEMENTS: Final = 1 << 15
 MAX_PROBE_ELEMENTS: Final = 1 << 17
@@ -27,7 +27,7 @@ PROBES_OF_RATE: Final = 4
 
 
 class Bursts:
-    """Makes the probes of one peer."""
+    """Creates the bandwidth probes that a peer sends to the leader."""
 
     def __init__(self) -> None:
         self._num_elements = PROBE_ELEMENTS

@@ -88,7 +88,7 @@ class Roles:
     # one step function for each role
 
     def step(self, peer: int, message: Message, now: float) -> None:
-        """Handle what a message of another peer means for the role of this one."""
+        """Update this peer's role in response to a message from another peer."""
         if peer == self.leader:
             self.heartbeats.restart(now)
         elif self.leading is not None:

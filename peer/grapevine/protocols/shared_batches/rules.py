@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-#: What a step does about a straggler. `wait`: wait as long as its peer sends heartbeats; for scripts. `redo`: after a deadline, the others
-#: compute its samples; for tasks with common data. `drop`: after a deadline, end without its samples; for peers with their own data.
+#: The straggler policy:
+#: - `wait`: wait as long as the straggler sends heartbeats. For scripts.
+#: - `redo`: after a deadline, the other peers compute its samples. For tasks with common data.
+#: - `drop`: after a deadline, finish the step without its samples. For peers with their own data.
 Stragglers: TypeAlias = Literal["wait", "redo", "drop"]
 
 #: If a peer is behind by more steps, it gets no more results. It must copy the state when it returns.

@@ -35,7 +35,7 @@ from grapevine.protocols.shared_batches.rules import MAX_MISSED, Rules
 
 
 class Worker:
-    """Connects the loop with the leader. Its state is in `Loop` and `Replica`. `Steps` describes the events of the driver."""
+    """Connects the training loop with the leader. Its state is in `Loop` and `Replica`. `Steps` documents the methods that it forwards."""
 
     def __init__(self, host: Host, rules: Rules, replica: Replica, ending: Ending, roles: Roles) -> None:
         self._host = host
@@ -122,7 +122,7 @@ class Worker:
                 self._host.emit(Failed(sentence))
 
     def _has_changed_gradient(self, close: AllReducePlan) -> bool:
-        """Return whether an all-reduce needs a gradient of this peer to which it has added samples since."""
+        """Return whether an all-reduce plan refers to an outdated local gradient, to which this peer has since added samples."""
         if self._rules.stragglers != "redo" or self._host.slot not in close.owners:
             return False
         return self._loop.gradient is None or self._loop.gradient.about.weight != close.weights[self._host.slot]
@@ -192,7 +192,7 @@ class Worker:
             self._ending.finish_if_due()
 
     def _join_if_blocked(self, now: float) -> None:
-        """Join again if the loop waits, because no further message would end this wait."""
+        """Join again if the loop waits, because no other message would end this wait."""
         if self._loop.is_blocked:
             self._roles.join(now)
 

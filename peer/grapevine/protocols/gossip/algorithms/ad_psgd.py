@@ -80,7 +80,7 @@ class ADPSGD(Algorithm):
         while done is None:
             done, inbox = yield Either(requests)
             lost.update(inbox.lost)
-            for j, neighbor_message in list(inbox.vectors.items())[:1]:  # the next answer contains the others again
+            for j, neighbor_message in list(inbox.vectors.items())[:1]:  # the next `Either` returns the rest again
                 reply_result: Inbox = yield Reply({j: self._current_message()})
                 lost.update(reply_result.lost)
                 if j not in reply_result.lost:

@@ -56,9 +56,12 @@ from grapevine_topology import RoundPlan
 
 @dataclass(slots=True)
 class _WorkerRecord:
-    """What the server stores about one process of a worker.
+    """The server's record of one worker process.
 
-    num_updates: how many updates were in the model that the worker received last. None for a restarted worker before its first gradient."""
+    Attributes:
+        num_updates: The number of updates in the model that the worker last received. None for a restarted worker before its first
+            gradient.
+    """
 
     num_answered: int = 0
     samples_used: int = 0
@@ -66,7 +69,11 @@ class _WorkerRecord:
 
 
 class _QueuedGradient(NamedTuple):
-    """num_updates: how many updates were in the model for which the worker computed this gradient."""
+    """A gradient that the server has received but not applied yet.
+
+    Attributes:
+        num_updates: The number of updates in the model at which the worker computed it.
+    """
 
     peer: int
     worker: _WorkerRecord
@@ -94,10 +101,15 @@ class _SentGradients:
             self._samples_sent += done.num_samples
 
     def take_used(self, samples_used: int, done: Accumulated) -> Accumulated | None:
-        """Remove and return the gradients that the server has used since its last answer, or None if `samples_used` is invalid.
+        """Remove and return the gradients that the server applied since its last answer, or None if `samples_used` is invalid.
 
-        The server uses gradients in the order of sending, so the number of samples identifies them. If it refused one, this class counts
-        the wrong gradients until later ones make up for the missing samples. done: the work of this round, for its close reason."""
+        The server applies gradients in the order of sending, so the sample count identifies them. If it rejected one, the wrong gradients
+        are counted until later ones make up for the missing samples.
+
+        Args:
+            samples_used: The total number of this worker's samples that the server has applied.
+            done: This round's work, which provides the close reason.
+        """
         if not self._samples_used <= samples_used <= self._samples_sent:
             return None
         chunks, loss_sum, previously_used = 0, 0.0, self._samples_used

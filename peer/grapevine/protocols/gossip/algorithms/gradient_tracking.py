@@ -53,7 +53,13 @@ COUNT_MODULUS: Final = 1 << 24  # float32 is exact up to this number; the count 
 
 @dataclass(slots=True)
 class _EdgeFlow:
-    """z [p]: z_ij. count: how many exchanges with the neighbour counted. missed: how many in a row were dropped."""
+    """The accumulated effect of one edge on the gradient tracker.
+
+    Attributes:
+        z: [p] z_ij, the total change of the tracker from exchanges over this edge.
+        count: The number of successful exchanges.
+        missed: The number of consecutive dropped exchanges.
+    """
 
     z: Tensor
     count: int = 0

@@ -16,9 +16,11 @@ from grapevine_topology import FixedSchedule, RoundPlan, Schedule, build
 
 
 class SharedBatch(Algorithm):
-    """A round is one step. `PeerState.batch_size` is the number of samples that all peers together use for it.
+    """Synchronous data parallelism for tasks. A round is one step, and `PeerState.batch_size` is the global batch size.
 
-    position: how many samples all batches so far had, including those that were dropped. Every peer has the same number."""
+    Attributes:
+        position: The number of samples in all batches so far, including dropped samples. It is equal on all peers.
+    """
 
     name = "shared-batch"
     uses_edge_weights = False

@@ -140,7 +140,11 @@ class SyncSGD(ParameterServerAlgorithm):
         return Update(done.without_samples(), lost, len(valid), dropped=done.num_samples)
 
     def _divisor(self, used: Tensor, num_samples: int) -> float:
-        """Return `Update.divisor` for a step with this many samples. used [N]: 1 for each peer whose work is in the step."""
+        """Return `Update.divisor` for a step with this many samples.
+
+        Args:
+            used: [N] 1 for each peer that contributes to the step.
+        """
         state = self.state
         if state.weighting == "peers":
             return float(used.sum()) or 1.0
@@ -168,7 +172,12 @@ class SyncSGD(ParameterServerAlgorithm):
         return not self.options.backup_workers or done.num_samples >= state.batch_size * state.local_steps
 
     def _select(self, done: Accumulated, valid: Mapping[int, tuple[Tensor, int]]) -> dict[int, tuple[Tensor, int]]:
-        """Return (vector [d], number of samples) for each peer whose work is used. done: that of the server. valid: that of the workers."""
+        """Choose the contributions to the step, and return (vector [d], number of samples) by peer.
+
+        Args:
+            done: The server's own work.
+            valid: The workers' valid contributions, in the order of arrival.
+        """
         received = [(j, vector, count) for j, (vector, count) in valid.items() if count]
         if done.num_samples and self._is_usable(done):
             received.insert(0, (self.state.peer, _contribution(done), done.num_samples))

@@ -1,1 +1,1 @@
-"""The rules by which scripts with gossip keep pace and end together. Each peer derives them from the records, without a leader."""
+"""Keeps training scripts in step under gossip, and ends them together. Each peer decides from the progress that the others publish."""

@@ -1,4 +1,4 @@
-"""Decides from the records of scripts when their training loop has ended, so that the peers calculate their mean model."""
+"""Decides when the scripts' training loops have ended, so that the peers can average their final models."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from grapevine.members.loop_progress import LoopProgress
 
-#: If all peers have the same data, the others get this many seconds for their last steps after half of them have ended.
+#: With identical data: once half of the peers have finished, the rest get at least this many seconds for their last steps.
 GRACE_SECONDS: Final = 3.0
 #: If a peer with its own data is lost, the others wait this many seconds for its return before they end without it.
 RETURN_SECONDS: Final = 60.0
@@ -34,10 +34,12 @@ class Ending:
         self._steps, self._steps_at = -1, math.inf
 
     def is_due(self, number: int, loops: Collection[LoopProgress], round_seconds: float, now: float) -> bool:
-        """Return whether to calculate the mean with this number now.
+        """Return whether to average the peers' models now.
 
         Args:
-            loops: The progress of all peers that train, this one included.
+            number: The number of the training loop that this average concludes.
+            loops: The progress of all training peers, including this one.
+            round_seconds: The duration of a round. The grace period lasts at least two rounds.
         """
         num_ended = sum(each.num_ended >= number for each in loops)
         if (steps := sum(each.steps for each in loops)) != self._steps or not num_ended:

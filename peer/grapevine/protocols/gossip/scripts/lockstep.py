@@ -1,6 +1,8 @@
-"""Keeps sites with their own data at the same fraction of their training. Each site decides from the records of the others.
+"""Keeps the sites of a federated run, which are peers with their own data, at the same fraction of their training.
 
-All sites count the steps of the largest one. None gets far ahead of a live one, or goes on after its end."""
+Progress is counted in steps of the largest site. No site runs far ahead of another live site, or continues after that site has finished.
+Each site decides locally, from the progress that the others publish.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.site_lengths import SitePlan, longest_of
 from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS
 
-#: A site makes at most this many rounds more than a live one.
+#: The maximum number of rounds by which a site may be ahead of another live site.
 LEAD: Final = 2
 #: With local steps, the mean weight of all sites exceeds 1 by at most this much. From a mean of 2, the rounds can diverge.
 MAX_OVERSHOOT: Final = 0.5
@@ -23,10 +25,10 @@ Loops = Mapping[int, LoopProgress]
 class Lockstep:
     """Limits how far one site may run ahead of the others.
 
-    In all methods, `loop` is the number of its current training loop, from 1.
+    In all methods, `loop` is the number of this site's current training loop, counted from 1.
 
     Args:
-        timeout: It stops waiting for another one that has made no step for this many seconds.
+        timeout: Stop waiting for a site that made no step for this many seconds.
     """
 
     def __init__(self, timeout: float) -> None:
@@ -40,7 +42,10 @@ class Lockstep:
         return not (self._is_cut_off(1 + len(others), now) or self._awaits(behind, now))
 
     def plan(self, own: LoopProgress, others: Loops, now: float) -> SitePlan | None:
-        """Return the plan of this site, or None while the lengths of another one are missing. A late site adapts to the run."""
+        """Return this site's `SitePlan`, or None while waiting for other sites to report their lengths.
+
+        A site that joins late adapts to the lengths on which the others already agreed.
+        """
         loop = own.measured
         known = [own, *(each for each in others.values() if each.measured == loop)]
         agreed = [each for each in known if each.stride]
@@ -57,17 +62,20 @@ class Lockstep:
         return any(now < at + self._timeout for _, at in self._seen.values())
 
     def _is_cut_off(self, num_present: int, now: float) -> bool:
-        """A minority waits for a while. It would use up its epochs for a model that the majority drops."""
+        """Return whether to pause, for up to RETURN_SECONDS, because this site is on the minority side of a network partition.
+
+        It would otherwise spend its epochs on a model that the majority discards.
+        """
         self._most = max(self._most, num_present)
         self._cut_off_at = min(self._cut_off_at, now) if 2 * num_present < self._most else math.inf
         return self._cut_off_at <= now < self._cut_off_at + RETURN_SECONDS
 
 
 def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_steps: int = 1) -> float:
-    """Return the factor for a site's change of the model, so that the plain mean of all models weights the sites by their sizes.
+    """Return the scale of this site's model update, such that a plain average of the models weights the sites by dataset size.
 
     Args:
-        limit: All factors are scaled down until none is larger.
+        limit: The maximum scale. If any site exceeds it, the scales of all sites are reduced proportionally.
     """
     if not own.stride:
         return 1.0
@@ -78,7 +86,7 @@ def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_st
         elif each.measured == own.measured:  # the record with its plan has not arrived yet
             sites.append((each.lengths.size(own.lengths), each.lengths.stride(own.lengths)))
     total, least = sum(size for size, _ in sites), min(stride for _, stride in sites)
-    # Scaling up the few steps of a small site assumes that a change grows with the steps. Many local steps converge instead.
+    # Scaling up a small site's update assumes that it grows linearly with the steps. Many local steps converge instead, so cap the scale.
     of_small = sum(size for size, stride in sites if stride > least)
     most = 1 + MAX_OVERSHOOT * total / of_small if local_steps > 1 and of_small else math.inf
     weights = [len(sites) * size / total * min(stride / least, most) for size, stride in sites]
@@ -86,5 +94,5 @@ def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_st
 
 
 def last_step(loop: int, others: Loops) -> int | None:
-    """Return after how many steps the first other site has ended this loop. One that has only skipped steps counts as lost."""
+    """Return the earliest step at which another site left this loop, or None. Sites that are skipping steps are ignored."""
     return min((each.steps for each in others.values() if each.num_left >= loop and not each.is_skipping), default=None)

@@ -1,6 +1,6 @@
-"""Measures from the records of scripts for how long a training goes on without the data of each site.
+"""Measures how long a federated run trains without each site's data.
 
-Data are missing only if other sites run steps meanwhile. So a site for which the others wait is not missing, whatever it does.
+A site counts as missing only while other sites make steps, and never while they wait for it.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ class _Site:
     """The absence counters of one site.
 
     Attributes:
-        counted: All its absences so far.
-        loop: Its last record.
-        seconds, steps: The time and the steps without it that are not yet counted.
-        behind_seconds: For how long these steps have been more than the slack.
+        counted: The totals of its absences so far.
+        loop: The progress that it last published.
+        seconds: The training time without it that is not in `counted` yet.
+        steps: The steps without it that are not in `counted` yet.
+        behind_seconds: How long `steps` has exceeded the steps of SLACK_ROUNDS rounds.
     """
 
     counted: Absence
@@ -40,7 +41,7 @@ class MissingSites:
 
     Args:
         local_steps: The number of steps in a round.
-        stale_seconds: A record can lack the steps of this many seconds.
+        stale_seconds: How far a site's published progress may lag behind its real progress.
     """
 
     def __init__(self, peer: int, sites: Iterable[int], local_steps: int, stale_seconds: float) -> None:
@@ -60,7 +61,7 @@ class MissingSites:
             self._sites[each.site] = _Site(each, None if each.cause == "absent" else LoopProgress())
 
     def compare(self, absences: Iterable[Absence]) -> None:
-        """Take the seconds of this peer's own absence from another peer, because a paused one notices only the steps that it has missed."""
+        """Correct the duration of this peer's own absence from another peer's statistics. A suspended peer sees only the missed steps."""
         for each in (each for each in absences if each.site == self._peer):
             site = self._sites[each.site]
             own, more = site.counted, each.seconds - site.counted.seconds
@@ -80,7 +81,7 @@ class MissingSites:
         steps = max([0, *(each.steps - self._position for each in stepping.values())])
         seconds = now - self._updated_at if self._was_training else 0.0
         self._position, self._updated_at = self._position + steps, now
-        # A minority waits after a few steps, which are in no common model.
+        # The minority side of a partition pauses after a few steps, and those never reach the common model.
         self._is_minority = 2 * len(loops) < sum(site.loop is not None for site in self._sites.values())
         for number, site in self._sites.items():
             self._count(site, loops.get(number), mean, seconds, steps)
@@ -88,7 +89,7 @@ class MissingSites:
         self._was_training = any(stepping[site].num_ended <= mean for site in stepping.keys() - missing)
 
     def end_loop(self) -> None:
-        """Count nothing until the next update. A site that has returned only for the last rounds was missing at the end."""
+        """Stop counting until the next `update`. A site that returned only for the last few rounds still counts as missing at the end."""
         self._updated_at = None
         for site in self._sites.values():
             counted, site.seconds, site.steps = site.counted, 0.0, 0
@@ -126,7 +127,7 @@ class MissingSites:
 
 
 def _cause(last: LoopProgress | None, mean: int, *, is_reached: bool) -> str:
-    """Return why a site with this last record runs no steps, if it makes none.
+    """Return the cause to report if a site makes no steps, given the progress that it last published.
 
     Args:
         mean: The number of the last finished training loop.

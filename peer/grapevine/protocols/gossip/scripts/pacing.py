@@ -24,7 +24,7 @@ MAX_ROUNDS: Final = 4096
 
 
 class Pacing:
-    """The speed and the shard of one peer.
+    """Measures one peer's throughput, and sizes its shard accordingly.
 
     Args:
         local_steps: The number of steps in a full round.
@@ -80,7 +80,7 @@ class Pacing:
         """Return the shard of this peer in its next batches.
 
         Args:
-            batch_size: 0 if they can't be sharded.
+            batch_size: The global batch size, or 0 if the batches can't be sharded.
         """
         if batch_size < 2 * min_samples:
             return WHOLE

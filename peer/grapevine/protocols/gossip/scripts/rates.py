@@ -1,6 +1,7 @@
-"""Gives all sites one learning rate: that of the largest site.
+"""Keeps the learning rate of all sites equal to that of the largest site.
 
-Each site keeps its own schedule until that disagrees. Equally large sites then use the highest rate."""
+Each site follows its own scheduler until the rates diverge. If several sites are the largest, the highest of their rates is used.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +12,16 @@ from typing import Final
 
 from grapevine.members.loop_progress import LoopProgress
 
-#: Rates that differ by a smaller factor are equal.
+#: Learning rates within this factor of each other count as equal.
 TOLERANCE: Final = 1.05
-#: This many reports of the own script are kept.
+#: The length of the history of this site's learning rates.
 NUM_KEPT: Final = 4096
 
 
 class Rates:
     """Compares this site's learning rates with those of the other sites.
 
-    The sites are a few steps apart. So the rates of another one are compared with the own ones from before and after its step.
+    The sites are a few steps apart, so another site's rate is compared with the range of local rates around the same step.
     """
 
     def __init__(self) -> None:
@@ -30,7 +31,7 @@ class Rates:
         self._unchecked: dict[int, LoopProgress] = {}
 
     def highest(self, own: LoopProgress, others: Mapping[int, LoopProgress]) -> tuple[float, ...]:
-        """Return the highest rate of the largest other sites for each optimizer of a step; nothing while the own schedule holds."""
+        """Return the highest learning rate among the largest other sites for each optimizer, or () if the schedules have not diverged."""
         if not own.rates:
             return ()
         if not self._own or self._own[-1][0] < own.steps:

@@ -14,7 +14,7 @@ from grapevine.protocols.shared_batches.rules import Rules
 
 #: With `wait`, a peer is left out if it has sent nothing for this many seconds.
 NO_HEARTBEAT_SECONDS: Final = 1.0
-#: A peer may be late by this fraction of a typical step, and at least by this many seconds. The usual delay of its messages does not count.
+#: A peer may be late by the fraction GRACE of a typical step, but at least by MIN_GRACE_SECONDS, in addition to its usual network delay.
 GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
 #: In the first steps, the leader waits this many seconds for a late peer.
@@ -68,8 +68,7 @@ class Deadlines:
             return step.backups.until + self.grace() + max(map(roster.speeds.delay, step.backups.claims))
         if (history.origin.step if self._rules.stragglers == "redo" else history.num_steps) < FIRST_STEPS:
             return (step.first_at if step.half_at is None else step.half_at) + FIRST_SECONDS
-        # The straggler's own gradient no longer counts once the others begin with its samples. So they first wait as long as they would
-        # need.
+        # Reassigning a straggler's samples discards its own gradient. So first wait as long as recomputing them would take.
         backup = 0.0
         if self._rules.stragglers == "redo":
             backup = backup_seconds(step.gradients, roster.speeds.of(roster.machines), self._rules.min_samples)
@@ -82,7 +81,7 @@ class Deadlines:
         return due_at + max(self.grace(), backup) + max(map(roster.speeds.delay, missing), default=0.0) + saving
 
     def _silent_at(self, step: OpenStep, missing: list[int], saving: float) -> float | None:
-        """Return when all missing peers count as silent, unless further heartbeats arrive. None: never."""
+        """Return when all missing peers count as silent, unless more heartbeats arrive. None: never."""
         roster, history = self._roster, self._history
         if not step.weights:
             missing = [slot for slot in roster.machines if slot not in step.gradients]

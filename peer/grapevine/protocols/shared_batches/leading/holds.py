@@ -9,8 +9,8 @@ from grapevine.protocols.shared_batches.messages import (
     Join,
 )
 
-#: How long a step waits for a peer that copies the state, if that peer could not follow before. On a slow link, it also waits as long as
-#: this many gradients quantized to int8 need: weights and two moments of float32, and a reserve.
+#: A step waits HOLD_SECONDS for a peer that copies the state, if that peer failed to catch up before. On a slow link, it also waits for the
+#: transfer time of HOLD_GRADIENTS int8 gradients, which covers float32 weights, two optimizer moments and a margin.
 HOLD_SECONDS: Final = 60.0
 HOLD_GRADIENTS: Final = 24
 #: The upper bound of that time, because the peer reports its own gradient size.

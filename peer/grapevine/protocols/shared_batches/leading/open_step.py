@@ -14,8 +14,8 @@ from grapevine.protocols.shared_batches.messages import (
     Gradient,
 )
 
-#: Once one peer has finished an all-reduce, the others get as long again as it took, plus this many seconds. This is about as long as they
-#: wait for each other. One whose exchange fails later has to copy the state.
+#: Once the first peer finishes an all-reduce, the others get the same duration again, plus this many seconds. That roughly matches their
+#: timeouts for each other. A peer whose exchange fails after that must copy the state.
 HAVE_SECONDS: Final = 0.3
 
 
@@ -79,9 +79,9 @@ class OpenStep:
         return self.gradients.pop(slot, None)
 
     def dissenters(self, slot: int, gradient: Gradient) -> list[int]:
-        """Return the peers that must leave the step if a new gradient has another kind, for instance because a loop has frozen a layer.
+        """Return the peers to exclude from the step if a new gradient's kind differs, for instance because one script froze a layer.
 
-        The loop that has missed fewer steps is right.
+        The side whose loop missed fewer steps stays.
         """
         abouts = [other.about for other in self.gradients.values()]
         if all(gradient.about.kind == other.kind for other in abouts):

@@ -80,7 +80,7 @@ class Planner:
         elif gradient.seconds and gradient.about.batch_size > 0 and history.last and part is not None and not part.size:
             num_batches = max(
                 history.last.sum.weight / gradient.about.batch_size, 1.0
-            )  # of a step, each with one sample
+            )  # with an empty shard, a script still computes one sample per batch
             roster.speeds.add(slot, num_batches, gradient.seconds)
         else:
             roster.speeds.add_empty(slot)

@@ -17,10 +17,11 @@ from grapevine.protocols.shared_batches.probing import Links
 
 #: This many warm-up steps are not representative, because they can take much longer than later ones.
 FIRST_STEPS: Final = 5
-#: A peer delays a step if its empty shard takes this many times as long as the shards of the others. It goes idle after this many in a row.
+#: A peer delays a step if its empty shard takes DELAYS times as long as the others' shards. It goes idle after MAX_DELAYS such steps in a
+#: row.
 DELAYS: Final = 1.1
 MAX_DELAYS: Final = 3
-#: It also goes idle if more of its gradients in a row were late. One that was paused has caught up after fewer.
+#: A peer also goes idle after more than this many consecutive late gradients. A peer that was only suspended catches up sooner.
 MAX_LATE: Final = 16
 #: A peer is much slower than another one if it has less than this fraction of its speed.
 SLOW: Final = 0.5
@@ -133,7 +134,7 @@ class RestingMachines:
         return self.links.seconds(slot, join.num_elements)
 
     def is_useless(self, slot: int, join: Join, durations: Sequence[float], num_steps: int) -> bool:
-        """Return whether a peer that joins late would make the steps slower. One that is faster alone than the others is welcome.
+        """Return whether a peer that joins late would make the steps slower. A peer that alone outpaces the others is accepted.
 
         Args:
             durations: The durations of the last steps.
@@ -143,7 +144,7 @@ class RestingMachines:
             return False
         seconds, alone = self.link_seconds(slot, join), self._team.alone_seconds
         step = median(durations or [min(alone.get(other, seconds) for other in self._working)])
-        # The first steps are slow, so until they are over, those before them count too.
+        # Warm-up steps are slow, so during warm-up also consider the step times that the peers measured alone.
         first = alone.values() if num_steps < FIRST_STEPS else ()
         if len(self._working) == 1 and self._is_short(join, min([step, *first])):
             return True
@@ -241,16 +242,20 @@ class RestingMachines:
         return tuple(slot for slot in self._working if slot != fastest)
 
     def _growth(self, step: EndedStep, samples: float) -> float:
-        """Return how many times as many samples a step has as the first ones, or 1 if it has fewer.
+        """Return the factor by which the samples per step have grown since the first steps, at least 1.
 
-        The peers time only their first steps alone. A script can accumulate more batches later, as YOLO does after its warm-up."""
+        The peers time only their first steps alone. A script can accumulate more batches later, as YOLO does after its warm-up.
+        """
         is_complete = all(slot in step.gradients for slot in self._working)
         if is_complete and (step.number <= self._team.num_prefetched or not self._first_samples):
             self._first_samples = max([samples, *(each.about.batch_size for each in step.gradients.values())])
         return max(samples / self._first_samples, 1.0) if self._first_samples else 1.0
 
     def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
-        """Return whether a secondary process is much faster than all others, also with whole batches. It would have to go idle first."""
+        """Return whether a secondary process is much faster than every primary one, on both shards and full batches.
+
+        Secondary processes go idle first, so shrinking to one peer would then lose the fastest one.
+        """
         alone, others = self._team.alone_seconds, speeds.keys() - self.secondaries
         return bool(others) and all(
             speeds[slot] < SLOW * max(speeds.values()) and SLOW * alone.get(slot, 0) > min(alone.values(), default=0)

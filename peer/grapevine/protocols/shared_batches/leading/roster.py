@@ -35,7 +35,7 @@ class Machine:
         missed: How many steps it is behind.
         is_in_step: Its next gradient is that of an additional optimizer, and needs no computation.
         was_late: Its last gradient with samples came too late.
-        samples: How many its shard had in the first step that it has missed.
+        samples: The size of its shard in the first step that it missed.
         heard_at: When its last message arrived.
     """
 
@@ -124,7 +124,7 @@ class Roster:
             self.resting.measure_anew()
 
     def miss(self, slot: int, samples: float, seconds: float) -> None:
-        """Called when a step ends without a peer.
+        """Record that a step ended without a peer, and drop the peer after more than MAX_MISSED such steps.
 
         Args:
             samples: The size of its shard.

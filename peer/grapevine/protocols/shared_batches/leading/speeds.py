@@ -12,13 +12,13 @@ from grapevine.balancing.shards import ShardRange
 
 #: The speed of a peer is the median of this many steps.
 STEPS_OF_SPEED: Final = 9
-#: A peer gets samples until it was measured this many times, because its first step can be slow. If it has none after that, it is measured
-#: again after this many steps.
+#: A peer gets samples until it was measured MIN_MEASURED times, because its first step can be slow. If its shard is empty after that, it is
+#: measured again after RETRY_STEPS steps.
 MIN_MEASURED: Final = 2
 RETRY_STEPS: Final = 200
 #: The lowest and the highest speed that a peer can report, in samples per second.
 RATES: Final = (1e-9, 1e12)
-#: A step waits for messages that always take long, but at most for this many seconds.
+#: The longest network delay, in seconds, that a step's deadline allows for.
 MAX_DELAY: Final = 1.0
 #: The shards are rebalanced if a step would otherwise be slower by this fraction.
 IMBALANCE: Final = 0.05
@@ -55,7 +55,7 @@ class Speeds:
         self._num_empty[machine] += 1
 
     def to_measure(self, machines: Iterable[int]) -> list[int]:
-        """Return those of these peers that may be faster than they seem."""
+        """Return the peers that need samples for a new measurement, because their speed estimates are unreliable or old."""
         return [i for i in machines if self._num_measured[i] < MIN_MEASURED or self._num_empty[i] >= RETRY_STEPS]
 
     def forget(self, machine: int) -> None:
@@ -95,12 +95,13 @@ class Speeds:
 def imbalance(
     parts: Mapping[int, ShardRange], best: Mapping[int, ShardRange], speeds: Mapping[int, float], batch_size: int
 ) -> float:
-    """Return how much longer a step takes with these shards than with the best ones, as a fraction.
+    """Return the relative slowdown of a step with the shards `parts`, compared with the shards `best`.
 
-    Infinite: they give samples to other peers.
+    The result is infinite if the two assignments give samples to different sets of peers.
 
     Args:
-        batch_size: 0 if it is unknown. Otherwise whole samples count, because the shards may be made for another size.
+        batch_size: The global batch size, or 0 if unknown. If known, shards are rounded to whole samples, because they may have been
+            planned for another batch size.
     """
     own, wanted = (
         {i: len(range(batch_size)[part.of(batch_size)]) if batch_size else part.size for i, part in each.items()}

@@ -13,8 +13,7 @@ from typing import Final
 from grapevine.balancing.medians import median, median_low
 from grapevine.protocols.shared_batches.leading.speeds import STEPS_OF_SPEED
 
-#: A set of active peers is measured for at least this many steps and seconds. A few steps are enough if they take longer than the last
-#: number.
+#: A set of active peers is measured for at least TEAM_STEPS steps and TEAM_SECONDS, or for at least FEW_STEPS steps and FEW_SECONDS.
 TEAM_STEPS: Final = 20
 TEAM_SECONDS: Final = 0.5
 FEW_STEPS: Final = 3
@@ -23,7 +22,7 @@ FEW_SECONDS: Final = 5.0
 CLEAR_STEPS: Final = 5
 #: The first steps after the active peers change do not count, because a new batch size is slower at first.
 TEAM_WARM_UP: Final = 3
-#: One peer continues alone if a single exchange takes this many times as long as its whole step alone, and this many seconds at least.
+#: Fall back to one peer at once if an all-reduce takes longer than both HOPELESS unsharded steps and HOPELESS_SECONDS.
 HOPELESS: Final = 2.0
 HOPELESS_SECONDS: Final = 2.0
 #: A peer behind a slow link is useful if its step alone takes at most this fraction of a step of the others.
@@ -32,13 +31,12 @@ USEFUL: Final = 0.7
 GAIN: Final = 1.1
 #: The idle peers return if a step alone takes this many times as long as the sharded steps did.
 RETURN_GAIN: Final = 1.25
-#: After this many seconds, all peers participate again, because the conditions may have changed. The pause doubles each time, up to the
-#: limit. The others also get the current state then, unless their links are too slow. The pause is at least this many times as long as the
-#: last attempt has cost.
+#: Idle peers rejoin after RETRY_SECONDS, because conditions may have changed. They then get the current state, unless their links are too
+#: slow. The interval doubles up to MAX_RETRY_SECONDS, but is at least RETRY_COST times the time that the last attempt cost.
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
 RETRY_COST: Final = 50.0
-#: If the steps were never measured with them, they return when a step has become this many times as long.
+#: Idle peers that were never measured in a sharded step rejoin when the step time grows by this factor.
 LONGER: Final = 3.0
 #: A peer that trains alone reports many steps in one message. At most this many of them count.
 MAX_COUNT: Final = 1000

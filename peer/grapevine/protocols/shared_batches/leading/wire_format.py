@@ -10,7 +10,7 @@ from grapevine.balancing.links import MIN_QUANTIZED, is_bottleneck
 from grapevine.balancing.medians import median
 from grapevine.protocols.shared_batches.probing import SLOW_BYTES
 
-#: The decision is based on this many steps, or on one exchange that takes longer than this many seconds.
+#: The decision is based on STEPS_OF_WIRE steps, or on a single exchange that takes longer than WIRE_SECONDS.
 STEPS_OF_WIRE: Final = 3
 WIRE_SECONDS: Final = 2.0
 
