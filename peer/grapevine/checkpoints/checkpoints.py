@@ -188,11 +188,13 @@ def record_end(folder: Path, peer: int, limits: Mapping[str, Any]) -> None:
 
 
 def has_ended(folder: Path, peer: int, limits: Mapping[str, Any], parameter_server: int | None = None) -> bool:
-    """Return whether the run has already reached one of these limits, according to the files that `record_end` wrote.
+    """Return whether the run already reached one of its limits, according to the files that `record_end` wrote.
+
+    If the folder has files of the parameter server, only they decide. Otherwise those of the other peers do, and this peer's own files
+    count only if there are no others.
 
     Args:
-        limits: The name of the run and all its limits. If the folder has files of the parameter server, only they decide; otherwise those
-            of other peers, and then those of this peer.
+        limits: The name of the run and all its limits.
     """
     others = {
         int(match[1])

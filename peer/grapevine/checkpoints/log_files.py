@@ -1,10 +1,11 @@
-"""The log in a checkpoint folder: append-only files that successive checkpoints share.
+"""Stores the default engine's replicated log in a checkpoint folder, as append-only files that successive checkpoints share.
 
 Only the process that has created a file appends to it. A checkpoint lists the size and the checksum of the prefix that it needs from
 each file (`LogPart`), so a later write can't damage it. Other hosts can read or copy a file meanwhile without a lock. A SQLite
 database allows neither on a network file system.
 
-Each file has the records of one tier, in their order: `HEAD`, the key, and the encoded entry."""
+Each file has the records of one retention tier, in log order. A record consists of `HEAD`, the key, and the encoded entry.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +61,7 @@ class LogWriter:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._sizes: dict[str, int] = {}  # of the files of this writer
+        self._sizes: dict[str, int] = {}  # the size of each file that this writer created
 
     def can_extend(self, header: Header) -> bool:
         """Return whether a checkpoint has log files, and all of them still exist."""
@@ -121,7 +122,7 @@ class LogWriter:
 
 
 def _pack(records: Iterable[LogRecord]) -> dict[int, bytearray]:
-    """Return the bytes for the file of each tier. The state of the checkpoint replaces the gradients."""
+    """Serialize records by retention tier. Reduced gradients are omitted, because the saved state already includes their effect."""
     packed: dict[int, bytearray] = defaultdict(bytearray)
     for key, seconds, gap, tier, brief, full in records:
         packed[PERMANENT] += HEAD.pack(len(key), len(brief), seconds, gap, tier) + key + brief
@@ -131,7 +132,7 @@ def _pack(records: Iterable[LogRecord]) -> dict[int, bytearray]:
 
 
 def _within_windows(parts: Sequence[LogPart]) -> tuple[LogPart, ...]:
-    """Return the parts without those that have only expired values."""
+    """Drop the log files whose values are all outside their tier's retention window."""
     kept = []
     newer_bytes: dict[int, int] = defaultdict(int)
     for part in reversed(parts):

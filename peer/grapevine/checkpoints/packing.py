@@ -44,8 +44,8 @@ def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum
     """Return the bytes [n] of a safetensors file that contains copies of these tensors. The types of the tensors must be in DTYPES.
 
     Args:
-        metadata: Texts that the file also contains.
-        checksum: Whether to add the CRC-32 of the file to them, for `is_intact`.
+        metadata: Strings to store in the file's header.
+        checksum: Whether to add the file's CRC-32 to the metadata, for `is_intact`.
     """
     entries: dict[str, Any] = {"__metadata__": {**({"crc32": _NO_CHECKSUM} if checksum else {}), **metadata}}
     end, places = 0, list[tuple[int, Tensor]]()
@@ -70,7 +70,7 @@ def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum
 
 
 def is_intact(path: Path, metadata: Mapping[str, str] | None) -> bool:
-    """Return whether a file has the checksum in its metadata, or whether there is none. Raises OSError."""
+    """Return whether a file matches the checksum in its metadata. A file without a checksum passes. Raises OSError."""
     if metadata is None or "crc32" not in metadata:
         return True
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
@@ -86,8 +86,10 @@ def read_metadata(data: bytes | bytearray) -> object:
 
 
 def _new_memory(num_bytes: int) -> Tensor:
-    """Return new memory [num_bytes] from the operating system, in huge pages if possible. The first use of new memory takes time in which
-    the training waits. With huge pages, this is only a third of the time."""
+    """Allocate a uint8 tensor [num_bytes], in huge pages if possible.
+
+    Training waits for the page faults of new memory, and huge pages cut that time to a third.
+    """
     memory = mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY)  # private memory; Windows has no MAP_PRIVATE
     if hasattr(mmap, "MADV_HUGEPAGE"):
         memory.madvise(mmap.MADV_HUGEPAGE)

@@ -1,4 +1,7 @@
-"""Names the phases of a script with gossip. A phase has one set of trained parameters, and is a run with its own name and checkpoints."""
+"""Names the training phases of a script that uses gossip.
+
+A phase has a fixed set of trained parameters. It is a separate run, with its own name and checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,11 @@ import re
 from pathlib import Path
 from typing import Final
 
-_ENDING: Final = re.compile(r"-?phase-(\d{1,7})$")  # eight digits are a seed, after the name of a script
+_ENDING: Final = re.compile(r"-?phase-(\d{1,7})$")  # eight digits would be a seed that follows a script's name
 
 
 def phase_of(name: str) -> int:
-    """Return the phase, from 1, in the name of a run or of a folder."""
+    """Return the phase number in the name of a run or folder. Phases count from 1."""
     return int(found[1]) if (found := _ENDING.search(name)) else 1
 
 
@@ -19,7 +22,7 @@ def next_run(run: str) -> str:
 
 
 def folder_of(checkpoints: Path, phase: int) -> Path:
-    """Return where a phase has its checkpoints.
+    """Return the checkpoint folder of a phase.
 
     Args:
         checkpoints: The folder of `--checkpoint`.

@@ -1,4 +1,4 @@
-"""Adds a checkpoint to a folder and deletes the oldest ones, for both formats."""
+"""Adds a checkpoint to a folder and deletes the oldest ones, for both snapshots and script checkpoints."""
 
 from __future__ import annotations
 

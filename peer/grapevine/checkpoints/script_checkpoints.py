@@ -30,9 +30,9 @@ from grapevine.system.exit_codes import ConfigError
 if TYPE_CHECKING:
     from grapevine.protocols.shared_calls.messages import LogEntry, Position, SharedValue
 
-#: Increase it with any change of the header, of `LogEntry` or `SharedValue`, of the names and data of entries, or of the state.
-#: Format 1 lacks the entries of reads, and the variables in the state. In formats 1 and 2, the messages are JSON and include the whole
-#: log. Since format 3, they are only the facts.
+#: The version of the file format. Increase it with any change to the header, `LogEntry`, `SharedValue`, the names and data of entries, or
+#: the state. Format 1 lacks the log entries for reads, and the variables in the state. In formats 1 and 2, the messages are JSON and
+#: include the whole log. Since format 3, they are only the `SharedValue` messages.
 FORMAT: Final = 3
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
@@ -70,9 +70,9 @@ class Header(NamedTuple):
         frontier: The log is complete up to here.
         seed: The run's seed.
         words: The script and its arguments.
-        sources: The digest of each of its files.
+        sources: The hash of each source file of the script.
         log_bytes: The size of the messages.
-        parts: The log, the oldest part first.
+        parts: The log files, oldest first.
     """
 
     position: Position
@@ -105,7 +105,7 @@ class Checkpoint(NamedTuple):
 
 
 def digest_of(path: Path) -> str:
-    """Return a text that identifies the content of a file; empty if it can't be read."""
+    """Return a hash of a file's content, or "" if it can't be read."""
     try:
         return hashlib.sha256(path.read_bytes()).hexdigest()[:32]
     except OSError:
@@ -166,7 +166,7 @@ def _verify_log(path: Path, header: Header) -> None:
 
 
 def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | None:
-    """Return the newest intact checkpoint. Damaged newer ones get another name. Raises ConfigError if the folder has only damaged ones."""
+    """Return the newest intact checkpoint, and rename damaged newer ones. Raises ConfigError if all are damaged."""
     damaged: dict[Path, str] = {}
     for path in files_in(folder):
         try:
@@ -192,7 +192,7 @@ def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | N
 
 
 def changes(header: Header, words: Sequence[str]) -> str:
-    """Return how the script differs from that of a checkpoint; empty if it does not."""
+    """Describe how the command or its source files changed since a checkpoint. Return "" if they did not."""
     if [*map(os.path.normpath, header.words)] != [*map(os.path.normpath, words)]:
         return f"it belongs to `{' '.join(header.words)}`"
     changed = [name for name, digest in header.sources.items() if digest_of(Path(name)) != digest]
@@ -200,7 +200,7 @@ def changes(header: Header, words: Sequence[str]) -> str:
 
 
 def is_outdated(path: Path) -> bool:
-    """Return whether a file has the final weights of one script, and another script has saved a checkpoint beside it since."""
+    """Return whether `path` holds a script's final weights, and a different script later saved a checkpoint in the same folder."""
     if path.name != FINAL or (newest := newest_header(path.parent)) is None:
         return False
     with suppress(OSError, BadCheckpoint), path.open("rb") as file:
@@ -211,7 +211,7 @@ def is_outdated(path: Path) -> bool:
 
 
 def seed_for(folder: Path) -> int:
-    """Return the seed of a new run. It depends only on the folder, so it is right also if another peer has the checkpoints."""
+    """Return the seed of a new run. It depends only on the folder's path, so it matches even if another peer holds the checkpoints."""
     return zlib.crc32(os.fsencode(folder))
 
 
@@ -251,9 +251,10 @@ def parts_in(folder: Path) -> set[LogPart]:
 
 
 def _delete_unused(folder: Path, header: Header, released: set[str]) -> set[str]:
-    """Delete the files that neither this header nor a checkpoint needs. Return the names of the needed files of large values.
+    """Delete files that neither `header` nor a stored checkpoint references. Return the referenced files that hold large values.
 
-    A recent file stays unless it is in `released`, because another host may be writing its checkpoint."""
+    A recent file stays unless it is in `released`, because another host may be writing its checkpoint.
+    """
     try:
         needed = {each.name: each.tier for each in (*header.parts, *parts_in(folder))}
     except OSError:
@@ -269,10 +270,11 @@ def _delete_unused(folder: Path, header: Header, released: set[str]) -> set[str]
 def write(folder: Path, header: Header, messages: Iterable[LogEntry | SharedValue] | None, state: memoryview) -> Path:
     """Write a checkpoint, and delete old ones.
 
-    Raises OSError; the older files stay then.
-
     Args:
-        messages: None for the final weights.
+        messages: The messages to store in the file itself. None writes the file with the final weights.
+
+    Raises:
+        OSError: If the write fails. The older checkpoints are then kept.
     """
     from grapevine.protocols.shared_calls.messages import encode, join
 

@@ -10,17 +10,18 @@ from torch import Tensor
 
 
 class ScriptOptimizer:
-    """What snapshots contain of a script besides its model. The daemon passes it on without reading it.
+    """Holds a script's optimizer state and step counts for snapshots. The packed state is opaque to the daemon.
 
     Args:
         names: JSON with the offset, shape and dtype of each weight.
 
     Attributes:
         state: The packed state of the optimizers after `steps` steps, or None.
-        began_at: When the run has begun.
+        began_at: When the run began (`time.time`).
         reached: `steps` and `num_stepped` of the last `StepsReport` in a closed round.
-        format: 3 counts the steps of the largest site. 1 counts all steps of each script, and such a run stays in this format. Format 2
-            counted those of the smallest site. It becomes format 3, which keeps the number of these steps in `former_steps`.
+        format: How steps are counted. Format 1 counts all steps of each script, and is never migrated. Format 2 counts those of the
+            smallest site, and is migrated to format 3, which counts those of the largest site.
+        former_steps: The step count at the migration from format 2.
     """
 
     def __init__(self, names: str) -> None:

@@ -123,7 +123,7 @@ def read(path: Path, *, values: bool = True) -> Snapshot:
     """Read a snapshot from a file. Raises BadSnapshot.
 
     Args:
-        values: False saves memory; the tensors are then empty, on the device `meta`.
+        values: Whether to load the tensors. If False, they are empty `meta` tensors, which saves memory.
     """
     try:
         with safe_open(path, "pt") as file:
@@ -139,10 +139,10 @@ def read(path: Path, *, values: bool = True) -> Snapshot:
 
 
 def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
-    """Create a snapshot from the two parts of a file. Raises BadSnapshot.
+    """Create a snapshot from a file's metadata and tensors. Raises BadSnapshot.
 
     Args:
-        tensors: None for empty ones.
+        tensors: The tensors by name, or None to use empty `meta` tensors.
     """
     if not isinstance(metadata, dict) or "snapshot" not in metadata:
         raise BadSnapshot("is not a Grapevine checkpoint")
@@ -174,8 +174,10 @@ def _is_valid(snapshot: Snapshot) -> bool:
 
 
 def _without_tensors(tree: Tree, path: str, tensors: dict[str, Tensor]) -> Any:
-    """Return a tree as JSON values. Each tensor is added to `tensors`, with its path in the tree as its name. A dict becomes a list of
-    pairs, because its keys may be numbers."""
+    """Convert a tree to JSON values, and collect its tensors in `tensors`, keyed by their paths.
+
+    A dict becomes a list of pairs, because its keys may be numbers.
+    """
     if isinstance(tree, Tensor):
         if tree.dtype not in DTYPES:
             raise BadSnapshot(f"can't store {path}, which is {tree.dtype}")

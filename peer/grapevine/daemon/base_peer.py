@@ -1,4 +1,4 @@
-"""What every peer does, however it trains: it listens, joins the run, answers requests, shows its statistics, and leaves."""
+"""The life cycle that all engines share: a peer listens, joins the run, answers requests, publishes statistics, and leaves."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from grapevine_topology import Schedule
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
-#: A peer that received an invitation takes its slot within this many seconds.
+#: For this many seconds, a slot that was offered to one joining script is offered to others only as a last choice.
 OFFER_SECONDS: Final = 30.0
 #: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
 STOP_REQUESTED = "asked: "
@@ -65,7 +65,7 @@ class BoundPorts:
     metrics_port: int
 
 
-#: Takes the address on which this peer listens, and returns the known addresses of all peers. Behind NAT, that of this peer differs.
+#: Maps this peer's listening address to the known addresses of all peers. Behind NAT, its own entry differs from the listening address.
 AddressBook = Callable[[BoundPorts], Awaitable[Mapping[int, str]]]
 
 
@@ -73,17 +73,18 @@ class BasePeer(ABC):
     """One peer of a run, from its start to its exit. It also answers the requests of other processes (`PeerService`).
 
     Args:
-        make_transport: May use `peer` and `identity` of its argument.
+        make_transport: Creates the transport. It receives this object during construction, and may use its `peer` and `identity`.
         parts: The components of its algorithm, if it runs one.
 
     Attributes:
         stop_reason: Why the training ended; "" before its end.
         on_start: Functions to call when the training starts.
-        on_training_caller: Gets the address and the run of each training peer that introduces itself.
-        script_status, script_weights: Return the status and the packed weights of its script, or None with a task.
+        on_training_caller: Called with the address and run name of each training peer that introduces itself.
+        script_status: Returns the script's status, or None for a task.
+        script_weights: Returns the script's packed weights, or None for a task.
     """
 
-    #: Whether any number of peers may participate. Then a free slot is no missing peer.
+    #: Whether the number of peers may vary. If so, an empty slot is not reported as a missing peer.
     is_elastic = False
 
     totals: Totals
@@ -167,7 +168,7 @@ class BasePeer(ABC):
     def _broadcast(self) -> Broadcast | None:
         return None if self.control.broadcast_links is None else self.control.broadcast_links.broadcast
 
-    # from the start to the exit
+    # life cycle
 
     @abstractmethod
     async def run(self, address_book: AddressBook) -> PeerSummary:
@@ -209,7 +210,7 @@ class BasePeer(ABC):
         """Connect to the other peers, and wait until the training can start or the peer must stop.
 
         Args:
-            checkpoints: Those that it has.
+            checkpoints: The checkpoints from which this peer could resume.
         """
         try:
             address = await self.transport.start(self.control)
@@ -289,7 +290,10 @@ class BasePeer(ABC):
             self.on_training_caller(member.address, run)
 
     def invitation(self) -> Invitation:
-        """A peer takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""
+        """Return what a new peer needs to join: the run's options, the addresses, and the empty slots.
+
+        The new peer takes the first slot in the list. Scripts often start simultaneously, so recently offered slots are listed last.
+        """
         now, coordination = self._loop.time(), self.control.coordination
         records = [coordination.members.get(slot) for slot in range(self.config.peers)]
         empty = sorted(coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
@@ -354,7 +358,7 @@ class BasePeer(ABC):
 
     @abstractmethod
     def _work(self) -> tuple[Samples, float, float]:
-        """Return (the samples of this peer, how many seconds it has computed, how many it was idle)."""
+        """Return this peer's sample counts, compute time and idle time, the last two in seconds."""
 
     def _measure(self) -> Measured:
         links = self.transport.traffic().values()
@@ -371,7 +375,7 @@ class BasePeer(ABC):
         )
 
     def links(self) -> list[Neighbor]:
-        """Return the status of each neighbour, and of the link to it. Links outside the graph count too, unless they are direct."""
+        """Return the status of each neighbour and its link. Links outside the topology are included if they are forwarded or missing."""
         neighbors = self.schedule.control_graph(self.control.round).neighbors(self.peer)
         if self.is_elastic:
             neighbors = tuple(j for j in neighbors if self.monitor.membership(j) != Status.ABSENT)

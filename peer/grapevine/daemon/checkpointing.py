@@ -46,7 +46,7 @@ class Checkpointing:
 
     Attributes:
         are_used: Whether the run continues from checkpoints, if there are any.
-        found: The newest ones from which this peer can continue.
+        found: The newest checkpoints from which this peer can resume.
     """
 
     def __init__(self, config: Config, peer: int, fingerprint: str) -> None:
@@ -150,7 +150,7 @@ def check_checkpoints(config: Config, fingerprint: str) -> None:
 
 
 def _source(config: Config) -> tuple[Path | None, str | None]:
-    """Return (where the checkpoints are from which this run continues, or None; the run that must have written them, or None)."""
+    """Return the path to resume from (None: start from scratch), and the run name that its checkpoints must have (None: any)."""
     if config.resume == "never":
         return None, None
     if config.resume == "auto":

@@ -35,7 +35,7 @@ log = logging.getLogger("grapevine.conversation")
 
 
 class RefusedLink(NamedTuple):
-    """A connection that one of the two peers has refused (`handshake.Refusal`), at a time of the event loop."""
+    """A connection that either peer refused: the fields of `handshake.Refusal`, and the time on the event loop's clock."""
 
     field: str
     sentence: str
@@ -75,7 +75,8 @@ class Neighbors:
     """Chooses the peers to which this peer keeps links (`wanted`), and gives their addresses to the transport.
 
     Attributes:
-        addresses: The first ones come from the user. Those in the records replace them, because a restarted peer may have another address.
+        addresses: The address of each peer. The user supplies the initial values. Membership records override them, because a restarted
+            peer may have a new address.
     """
 
     def __init__(self, peer: int, schedule: Schedule, transport: Transport, metrics: PeerMetrics) -> None:
@@ -127,18 +128,19 @@ class Neighbors:
 
 
 class ControlLinks:
-    """The `Listener` of the transport.
+    """Dispatches the transport's events to the protocols, the log and the metrics. Implements `Listener`.
 
     Args:
-        parts: None if the peer runs no algorithm.
+        parts: The components of the peer's algorithm, or None if it runs none.
         on_rival: Called while another process uses the id of this peer.
 
     Attributes:
         state_changed: Is set after a message, a new or lost link, a finished batch, or a request to stop.
         refusals: The latest refused connection to each peer without a link.
-        broadcast_links, stepping: The protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
-        calling: The protocol of the default engine, which a script has as well.
-        means: The protocol that averages the final model, which a script with gossip has.
+        broadcast_links: The broadcast protocol, if the algorithm uses it. At most one of this and `stepping` is set.
+        stepping: The driver of loader sharding, if any.
+        calling: The driver of the default engine. A script has it in addition to `stepping`.
+        means: Averages the final model of scripts that use gossip.
         on_membership: Called when peers have become reachable or unreachable, or propose other members for the next all-reduce.
         on_broadcast: Called after each frame of the broadcast.
     """
@@ -210,7 +212,7 @@ class ControlLinks:
         return Progress(steps.num_steps, parts, self.stepping.pace.gain, self.stepping.limit)
 
     def required_role(self, peer: int) -> str:
-        """Return "" if this peer can continue without that one, as `Algorithm.required_role` does."""
+        """Return the role that makes `peer` indispensable, such as the parameter server, or "" if training can continue without it."""
         return "" if self._algorithm is None else self._algorithm.required_role(peer)
 
     # the state of this peer

@@ -36,7 +36,7 @@ class LinkExchange:
 
 
 class LinkCarrier:
-    """Opens the exchanges of one peer. It is the `Carrier` of its host.
+    """Opens one peer's vector exchanges on the transport. Implements `Carrier` for the `RoundInterpreter`.
 
     The buffers for received vectors are used again in later rounds, also for other neighbours. So a peer needs only as many buffers as it
     has neighbours in one round, even if its neighbours change from round to round. Each sender of requests has its own buffer.
@@ -85,7 +85,7 @@ class LinkCarrier:
         return request
 
     def _watch(self, peer: int, effect: Exchange, handle: ExchangeHandle, inbox: Tensor | None) -> LinkExchange:
-        """Return the exchange for a new handle. It gets its result when the handle has ended."""
+        """Wrap a transport handle in a `LinkExchange`, whose result is filled in when the transfer ends."""
         exchange, opened_at = LinkExchange(peer, handle.key.round, handle), time.monotonic()
 
         def on_outcome(future: asyncio.Future[Outcome]) -> None:

@@ -33,34 +33,36 @@ LINK_SECONDS: Final = 1.0
 FORWARDED_LINK_SECONDS: Final = 10.0
 #: The pause between two checks whether the peer can start to train, and between two attempts to copy a state.
 RETRY_SECONDS: Final = 0.2
-#: A peer without links regularly sends its record to others, so that they get its address: the pause, and the number of receivers.
+#: An unconnected peer announces its address by sending its membership record at this interval, to this many peers.
 INTRODUCE_SECONDS: Final = 1.0
 INTRODUCE_TO: Final = 4
-#: The pause between two calls to the lost first peer of a script. It is shorter than INTRODUCE_SECONDS, after which a new run begins.
+#: The interval at which a script's lost peer 0 is contacted. It must be shorter than INTRODUCE_SECONDS, after which a restarted peer 0
+#: would begin a new run.
 CALL_SECONDS: Final = 0.25
 #: A peer that can't begin a run gives up if none of the peers to which it is connected has trained for this many seconds.
 DESERTED_SECONDS: Final = 5.0
 #: How long a new process waits after its start for the exit of an earlier process with the same id.
 LEAVE_SECONDS: Final = 10.0
-#: How long the refusal of a connection counts. A neighbour that still refuses the connection repeats its refusal sooner.
+#: A refused connection is remembered for this long. A neighbour that still refuses repeats its refusal within this time.
 REFUSAL_SECONDS: Final = 3.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
 TEMPORARY: Final = ("secret", "duplicate", "revoked", "peer", "data")
 
 
 class Joining:
-    """Lets one peer join the run, from its start until its training begins. It copies no model; `JoiningWithState` does.
+    """Performs one peer's rendezvous with the others. The subclass `JoiningWithState` also loads the training state.
 
     Args:
         begins: Whether the peer may start a new run together with others.
 
     Attributes:
-        resumed: A text with the round and the model with which the peer continues; "" for a new run.
+        resumed: Describes the round and model from which the peer resumed, for messages; "" for a new run.
         is_late: Whether the other peers already trained when this peer joined.
-        first_model: A checksum of the first weights, if peers can have different ones. All then copy those of the peer with the lowest id.
-        expected: Only for scripts, how many peers will come, if that is known.
-        check: Only for scripts, called while the peer waits for a run to begin; it may raise Fatal.
-        copy_frozen: Only for scripts, copies the frozen weights of a neighbour.
+        first_model: A checksum of the initial weights, if they can differ between peers. All peers then copy the weights of the peer with
+            the lowest id.
+        expected: For scripts: the expected number of peers, or 0 if unknown.
+        check: For scripts: called while the peer waits for a run to begin. It may raise Fatal.
+        copy_frozen: For scripts: copies the frozen weights of a neighbour.
     """
 
     def __init__(self, config: Config, control: ControlLinks, *, begins: bool) -> None:
@@ -96,7 +98,7 @@ class Joining:
             log.error(message, self._peer, extra=event("state-lost"))
 
     async def _may_begin(self) -> bool:
-        """Take the next steps that are possible towards the first round. Return whether the training can start now."""
+        """Advance the rendezvous as far as currently possible. Return whether training can start."""
         coordination, own = self._coordination, self._coordination.members.own
         self._control.state_changed.clear()
         self._check_refusals()
@@ -122,7 +124,7 @@ class Joining:
         return self._can_begin()
 
     def _is_deserted(self) -> bool:
-        """Return whether this peer has long been connected only to peers that do not train either."""
+        """Return whether this peer has been connected for DESERTED_SECONDS without finding any peer that trains."""
         now = self._loop.time()
         is_waiting = self._transport.linked() and not self._coordination.has_begun
         self._deserted_at = min(self._deserted_at, now + DESERTED_SECONDS) if is_waiting else math.inf
@@ -142,7 +144,7 @@ class Joining:
 
     @property
     def _min_peers(self) -> int | None:
-        """`--min-peers`. Scripts whose run can have any size wait for this many only until the deadline."""
+        """The number of peers needed to start (`--min-peers`). For elastic scripts, it drops to 1 after `--start-timeout`."""
         config = self._config
         if self.expected and self._loop.time() < self._deadline:
             return self.expected
@@ -208,7 +210,7 @@ class Joining:
         if reasons and len(reasons) == len(wanted):
             has_moved_on = (
                 self._config.task == SCRIPT and reasons[0].field == "run"
-            )  # the script then searches it again
+            )  # the script then looks for the run again
             raise Fatal(
                 ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].sentence}"
             )
@@ -237,9 +239,9 @@ class Joining:
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
 
     async def keep_calling_first(self) -> None:
-        """While peer 0 is lost, the peer with the lowest id sends its record to that address. Never returns.
+        """Keep contacting the address of peer 0 while it is lost, if this peer has the lowest remaining id. Never returns.
 
-        The first peer of a script may restart without its files. It then learns from this call that it must not begin a new run.
+        A script's peer 0 may restart without its files. This tells it that the run still exists, so it must not begin a new one.
         """
         coordination = self._coordination
         while True:
@@ -319,7 +321,7 @@ class Joining:
 
 
 class JoiningWithState(Joining):
-    """Also gets the training state with which the peer starts: from a checkpoint, or from another peer."""
+    """A rendezvous that also loads the initial training state, from a checkpoint or from another peer."""
 
     def __init__(
         self,
@@ -402,7 +404,7 @@ class JoiningWithState(Joining):
         return False
 
     async def _copy_first_model(self, first: Member) -> bool:
-        """Copy the first weights of a peer, from any neighbour that is ready with them. Return whether that succeeded."""
+        """Copy the initial weights of the peer `first` from any ready neighbour that has them. Return whether that succeeded."""
         for j in sorted(self._transport.linked()):
             record = self._coordination.members.get(j)
             if record is None or (record.state, record.start_clock) != (State.READY, first.start_clock):

@@ -17,8 +17,8 @@ from grapevine.transport.base import Transport
 log = logging.getLogger("grapevine.peer")
 
 CHECK_SECONDS: Final = 0.25
-#: The next three are multiples of the interval between two records of a peer, which is a second for up to 32 peers. A link is silent if
-#: nothing has arrived on it for this long.
+#: A link is silent if nothing arrived on it for this long. The unit of this and the next two constants is the heartbeat interval
+#: (`publish_every`), which is one second for up to 32 peers.
 SILENT_AFTER: Final = 3.0
 #: A peer is live if its newest record is not older than this. Other peers pass on its records if its own link fails.
 LIVE_FOR: Final = 7.0
@@ -30,7 +30,7 @@ CURE: Final = (
 
 
 def longest_round_trip(transport: Transport) -> float:
-    """Return the round-trip time without load to the farthest peer on another host, in seconds. 0: unknown."""
+    """Return the unloaded round-trip time to the farthest peer on another host, in seconds, or 0 if unknown."""
     links = (transport.traffic()[peer] for peer in transport.linked())
     return max((link.min_round_trip_seconds for link in links if link.data_plane != "local"), default=0.0)
 
@@ -39,7 +39,7 @@ class LinkWatch:
     """Logs the changes of this peer's links.
 
     Args:
-        prints: Whether to print those of all links too, because scripts hide the log.
+        prints: Whether to also print the changes of all links in the cluster, because scripts hide the log.
     """
 
     #: The peers of one process share a terminal, so only the first of these prints.
@@ -70,7 +70,7 @@ class LinkWatch:
                 self._printing.remove(self)
 
     def status(self, peer: int) -> LinkStatus:
-        """Return the link to a peer. Its route is empty if there is none because this peer has never started, or has left."""
+        """Return the status of the link to `peer`. The route is empty if there is no link because `peer` never started or left."""
         now, member = self._now(), self._members.get(peer)
         since = now if member is None else self._failing_since.get((peer, member.process), now)
         if now - since >= MISSING_AFTER * self._every:
@@ -85,7 +85,7 @@ class LinkWatch:
         return LinkStatus(peer, "connecting" if self._is_live(peer) else "missing")
 
     def published(self) -> tuple[LinkStatus, ...]:
-        """Return the links to live peers, the worst ones first. If they are too many, the two ends leave out different ones."""
+        """Return up to MAX_LINKS links to live peers, worst first. Ties are ordered so that a link's two ends omit different links."""
         slot, num_slots = self._members.slot, self._members.num_slots
         links = map(self.status, self._live_neighbors())
         ranked = sorted(

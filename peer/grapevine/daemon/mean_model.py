@@ -1,8 +1,9 @@
-"""Gives all peers the same mean of their models, over the links of any connected graph.
+"""Averages the models of all peers at the end of training, with an all-reduce that works on any connected graph.
 
-The vector is sent in pieces, several at a time. A piece makes a depth-first tour: each peer passes the request on to neighbours that it has
-not reached yet, and adds their replies to its own piece. The mean then takes the same tour. So a link carries the model once in each
-direction, and a lost peer is only missing in the mean. The tour has as many hops as there are peers; it happens once in a training.
+The vector is split into pieces, several of which are in flight at once. Each piece is reduced in a depth-first traversal: a peer forwards
+the request to unvisited neighbours, and adds their replies to its own piece. The mean is then broadcast along the same tree. So a link
+carries the model once in each direction, and a lost peer is simply left out of the mean. The number of hops grows with the number of peers,
+which is acceptable once per training.
 """
 
 from __future__ import annotations
@@ -32,11 +33,13 @@ MAX_REQUESTS: Final = 16 * WINDOW
 class Request(NamedTuple):
     """A request for one piece of the mean model.
 
-    sum: sum this piece of the models after `round` rounds. put: store the piece of the mean that follows. get: return that of the finished
-    mean.
-
     Attributes:
-        left: The peers that the tour has not reached yet.
+        number: Matches the reply to the request.
+        kind: "sum" reduces this piece of all models, "put" stores the attached piece of the mean, and "get" returns a piece of the finished
+            mean.
+        start: The offset of the piece in the vector.
+        round: For "sum": how many rounds the models should include.
+        left: The peers that were not visited yet.
     """
 
     number: Number
@@ -50,7 +53,7 @@ class Reply(NamedTuple):
     """The answer to a `Request`.
 
     Attributes:
-        reached: The peers that have executed the request; none: it has failed.
+        reached: The peers that executed the request; empty if it failed.
     """
 
     number: Number
@@ -67,16 +70,16 @@ def checksum(vector: Tensor) -> int:
 
 
 class MeanModel:
-    """The mean for one peer.
+    """One peer's side of the model averaging.
 
     Args:
-        size: d.
-        read: Returns a copy of a piece of its model, after this many rounds if possible.
-        timeout: For a reply, in seconds.
+        size: The number of elements in the model, d.
+        read: Given a slice and a round count, returns a copy of that piece of the local model, after that many rounds if possible.
+        timeout: How long to wait for a reply, in seconds.
 
     Attributes:
-        received: The memory for the pieces that `put` or `fetch` bring.
-        mean: The last finished one.
+        received: The buffer in which incoming pieces of the mean are assembled.
+        mean: The latest complete mean.
     """
 
     def __init__(

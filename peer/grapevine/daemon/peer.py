@@ -51,21 +51,21 @@ log = logging.getLogger("grapevine.peer")
 LAST_ROUND_SECONDS = 2.0
 #: How long the trainer may need to finish its chunk at the end of the training. After that, the peer no longer waits for its thread.
 TRAINER_SECONDS = 10.0
-#: A number that is greater than that of any round. If each peer numbers its own rounds, a neighbour may be many rounds ahead.
+#: A round number beyond any real one. In asynchronous algorithms, a neighbour may be any number of rounds ahead.
 AFTER_ALL_ROUNDS = 1 << 62
 #: If the link to a peer is lost, how long to wait for the record in which that peer announces its exit.
 GOODBYE_SECONDS = 2.0
-#: After its time limit, a peer with an old model waits this long until the others end the training, because their clocks differ.
+#: After its time limit, a peer with a stale model waits this long for the others to end the training, because their clocks differ.
 OLD_MODEL_SECONDS = 5.0
 #: A function that builds the parts of a peer. Its last argument is a function that the trainer calls after each chunk.
 MakeParts = Callable[[Config, int, Callable[[ChunkEvent], None]], Parts]
 
 
 class Peer(BasePeer):
-    """A peer whose model an algorithm changes, round after round. Its trainer computes for a task or is a script.
+    """A peer that trains in rounds with an `Algorithm`. Its trainer is either a task's training loop or a script.
 
     Args:
-        make_transport: May use `parts` of its argument too.
+        make_transport: Creates the transport. It receives this object during construction, and may use its `peer`, `identity` and `parts`.
         begins: Whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
 
     Attributes:
@@ -91,7 +91,7 @@ class Peer(BasePeer):
         self._time_limit: asyncio.TimerHandle | None = None
         self._last_round: asyncio.TimerHandle | None = None  # cancels the current round after a request to stop
 
-        with ExitStack() as after_error:  # then the caller has no object that it could close
+        with ExitStack() as after_error:  # the caller can't clean up if the constructor fails
             self.parts = parts = make_parts(config, peer, self._on_trainer_event)  # first, because it may fork
             after_error.callback(self.parts.trainer.stop, TRAINER_SECONDS)
             self._checkpoints = Checkpointing(config, peer, self.parts.fingerprint)
@@ -143,7 +143,7 @@ class Peer(BasePeer):
         assert self.parts.task is not None, "the training loop is a script of the user, without a task"
         return self.parts.task
 
-    # from the start to the exit
+    # life cycle
 
     async def run(self, address_book: AddressBook, *, linger: bool = False) -> PeerSummary:
         """Join the run, train until a limit or a call of `request_stop`, and leave the run. Raises Fatal.
@@ -252,7 +252,10 @@ class Peer(BasePeer):
             self._reach_limit(f"{self.config.max_samples:,} samples are done")
 
     def _reach_time_limit(self) -> None:
-        """End the training. A peer with an old model only ends its own part, because all peers get the model of the one that ends it."""
+        """Handle `--max-seconds`.
+
+        All peers get the model of the peer that ends the run. So a peer with a stale model waits briefly, and then stops only itself.
+        """
         steps, reason = self._task_steps, f"{self.config.max_seconds:g} s are over"
         if steps is not None and steps.is_behind and steps.newer_peer() is not None:
             self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end_with_old_model, reason)
@@ -260,7 +263,7 @@ class Peer(BasePeer):
             self._reach_limit(reason)
 
     def _end_with_old_model(self, reason: str) -> None:
-        """End the training of this peer, unless another one has ended it for all. Then this one gets the final model first."""
+        """Stop only this peer. Do nothing if another peer already ended the run, because this one is then getting the final model."""
         if (steps := self._task_steps) is not None and not steps.is_ending:
             self._end(reason)
 
@@ -269,8 +272,10 @@ class Peer(BasePeer):
         self._end(reason)
 
     def _end(self, reason: str) -> None:
-        """End the training of this peer. If it writes checkpoints, the first call lets the current round continue for at most
-        LAST_ROUND_SECONDS. A second call cancels the round at once."""
+        """End the training of this peer.
+
+        With checkpoints, the first call gives the current round up to LAST_ROUND_SECONDS to finish. A second call cancels it at once.
+        """
         if self._checkpoints.are_written and self.state == "training" and self._last_round is None:
             self.stop_reason = self.stop_reason or reason
             self._last_round = self._loop.call_later(LAST_ROUND_SECONDS, self._interrupt)
@@ -361,5 +366,5 @@ _REFUSED = {
     OUTLIER: "their vectors differ too much",
     CORRUPT: "the vector of one of them is damaged or not finite",
 }
-#: How the metrics name what happened to a chunk.
+#: The metric label for each outcome of a chunk.
 _FATES = {Verdict.COUNTED: "finished", Verdict.REDO: "redone", Verdict.NONFINITE: "nonfinite"}

@@ -1,4 +1,4 @@
-"""Builds the parts of one peer from its options, such as the model, the algorithm and the trainer."""
+"""Builds a peer's components, such as the model, the algorithm and the trainer, from its options."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from grapevine_topology import Schedule
 
 
 class RoundTrainer(Protocol):
-    """Computes the work of a peer in each round: the `Trainer` of a task, which explains the methods, or a script."""
+    """The interface to a peer's local computation in each round, for tasks and scripts. `Trainer` documents the methods."""
 
     def begin(self) -> None: ...
 
@@ -88,7 +88,7 @@ class RoundTrainer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a peer, except for the transport.
+    """The components of a peer, except for the transport.
 
     Attributes:
         task: None if the training loop is a script of the user.

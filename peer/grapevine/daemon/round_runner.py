@@ -70,7 +70,7 @@ class Master:
 
     Attributes:
         lock: Hold it to use the algorithm, or to read the model from another thread.
-        rounds: How many rounds the model `params` [d] contains.
+        rounds: The number of rounds that were applied to `params` [d].
     """
 
     params: Tensor
@@ -87,13 +87,14 @@ class BatchSharing(Protocol):
 
 
 class RoundRunner:
-    """Runs the rounds of one peer, one after the other. It is the `Driver` of its host.
+    """Runs the rounds of one peer in sequence. Implements `Driver` for the `RoundInterpreter` in `host`.
 
     Args:
-        catch_up: Executes the action of this name.
+        catch_up: Executes a `CatchUp` action, which brings a lagging peer to the state of the others.
 
     Attributes:
-        totals, exchanges: Statistics of the finished rounds and exchanges.
+        totals: Statistics of the finished rounds.
+        exchanges: Statistics of the finished exchanges.
         task_steps: Runs the steps together with the other peers if they share the batches of a task; otherwise None.
     """
 
@@ -185,7 +186,7 @@ class RoundRunner:
         self.totals.first_round = round - self.totals.rounds
 
     def awaited_peers(self) -> dict[str, Any]:
-        """Return the fields of `Digest` that say for whom and how long this peer waits at the moment, or none after only a short wait."""
+        """Return the `Digest` fields that say for whom this peer is waiting and for how long. The dict is empty for a short wait."""
         peers, seconds = self.host.awaited(time.monotonic())
         if not peers or seconds < SHOWN_WAIT_SECONDS:
             return {}
@@ -233,7 +234,7 @@ class RoundRunner:
         return self.totals.typical_round_seconds
 
     def update_view(self) -> None:
-        """Continue the agreement on the members of a ring. A peer does this even while it computes, so the others need not wait for it."""
+        """Advance the agreement on the ring's members. This also runs during computation, so that other peers need not wait."""
         views, control, now = self.host.views, self._control, time.monotonic()
         if views is None:
             return
@@ -253,7 +254,7 @@ class RoundRunner:
     # actions
 
     async def _run_forward(self, action: Action) -> object:
-        """Execute an action of the host, and return its result."""
+        """Execute an action of the `RoundInterpreter`, and return its result."""
         control, trainer, round = self._control, self._trainer, self._control.round
         match action:
             case Advance():

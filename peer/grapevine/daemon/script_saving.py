@@ -13,9 +13,9 @@ from grapevine.options.request import CHECKPOINT_SECONDS, ClusterRequest
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import print_notice
 
-#: The pause between two checkpoints is at least this many times as long as the last one took: by default, and with `--checkpoint-every`.
+#: The minimum checkpoint interval, as a multiple of the last checkpoint's duration: by default, and with `--checkpoint-every`.
 COST, CHOSEN_COST = 20.0, 2.0
-#: Of the hosts that share a folder, one keeps writing. Another one takes over if the newest checkpoint is this many pauses old.
+#: If hosts share a folder, only one writes to it. Another takes over once the newest checkpoint is this many intervals old.
 TAKEOVER_PAUSES: Final = 1.5
 NO_STATE: Final = "the script can't save its state"
 
@@ -24,7 +24,7 @@ Write: TypeAlias = Callable[[files.Header | None], files.Header]
 
 
 class ScriptSaver:
-    """The checkpoint folder of one peer."""
+    """Schedules and writes the checkpoints of one peer's script."""
 
     def __init__(self, request: ClusterRequest) -> None:
         assert request.checkpoint is not None
@@ -54,7 +54,7 @@ class ScriptSaver:
         """Call `write` on a thread, unless the folder has a recent checkpoint. A failure only prints a warning.
 
         Args:
-            write: None if the script could not save its state.
+            write: Writes the checkpoint. None if the script could not save its state.
             seconds: How long the script took to save it.
         """
         before, events = self._writing, asyncio.get_running_loop()
@@ -76,7 +76,7 @@ class ScriptSaver:
             self._writing = asyncio.create_task(run(), name="checkpoint")
 
     def _write(self, header: files.Header, write: Write, is_final: bool) -> str:
-        """Return why it has failed; empty if the folder has a recent checkpoint now."""
+        """Write the checkpoint unless the folder has a recent one. Return an error message, or "" on success."""
         try:
             newest, age = files.newest_header(self.folder) or (None, math.inf)
             if newest is not None and newest.words not in (self.words, self._older_words):

@@ -16,7 +16,7 @@ M = TypeVar("M")
 
 
 class ScriptSocket:
-    """Any thread may `write`. The other methods run on the event loop."""
+    """A message connection to a script. `write` is thread-safe; all other methods must run on the event loop."""
 
     def __init__(self, connection: Connection) -> None:
         self.is_closed = False

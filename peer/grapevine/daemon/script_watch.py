@@ -1,4 +1,4 @@
-"""Derives the status of a script (`ScriptStatus`) from its reports and from the protocol with which it shares its work."""
+"""Derives a script's `ScriptStatus` from its progress reports and the state of its engine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
 from grapevine.protocols.gossip.coordination import Status
 from grapevine.protocols.shared_calls.messages import START
 
-#: The time left follows from this many last changes of the progress. A script reports at most one in a second.
+#: The remaining time is estimated from this many recent progress updates. A script sends at most one per second.
 NUM_CHANGES: Final = 120
 
 
@@ -34,7 +34,7 @@ class TimeLeft:
         self._changes.clear()
 
     def seconds(self, now: float) -> float:
-        """Return the seconds left, or NaN. If the training stands still, they stop falling after the time of a usual change."""
+        """Return the estimated seconds left, or NaN. If training stalls, the countdown stops after one average update interval."""
         if len(self._changes) < 2:
             return math.nan
         (began, first), (changed, last) = self._changes[0], self._changes[-1]
@@ -60,7 +60,7 @@ class ScriptWatch:
         self._time_left = TimeLeft()
 
     def advance(self, advanced: ProgressReport) -> None:
-        """Handle a report of the script. The speed of a fast-forward says nothing about the end."""
+        """Record a progress report. A fast-forward resets the time estimate, because its speed is not representative."""
         self._advanced = advanced
         if not advanced.counter or self._state() == "fast_forwarding":
             self._time_left.forget()

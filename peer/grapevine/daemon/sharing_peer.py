@@ -27,12 +27,15 @@ from grapevine.transport.base import Transport
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
-#: The steps of this many seconds are reported together, so that short steps cost no time.
+#: Steps are aggregated into one report per this many seconds, to keep the overhead low for short steps.
 REPORT_SECONDS: Final = 0.1
 
 
 class SharingPeer(BasePeer):
-    """Set `control.stepping` and `control.calling` before `run`. In the statistics, the number of the round is that of the step."""
+    """The peer of a synchronously trained script. Its statistics report steps as rounds.
+
+    Set `control.stepping` and `control.calling` before `run`.
+    """
 
     is_elastic = True
 
@@ -107,7 +110,10 @@ class SharingPeer(BasePeer):
         self.control.state_changed.set()
 
     def _work(self) -> tuple[Samples, float, float]:
-        """The script reports a step after its end. Until then the step looks like waiting, so the idle time can be one step too long."""
+        """Return the script's sample counts, compute time and idle time.
+
+        A step counts as idle time until the script reports it, so the idle time can be too long by one step.
+        """
         work = self._script.total
         self._idle = max(self.seconds() - work.seconds, self._idle)
         return Samples(started=round(work.samples), applied=round(work.samples)), work.seconds, self._idle

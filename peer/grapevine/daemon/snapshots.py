@@ -162,7 +162,7 @@ class Snapshots:
         return await asyncio.to_thread(unpack, packed)
 
     async def catch_up(self, action: CatchUp) -> bool:
-        """Execute the action of a ring, and return its result. Raises Fatal if the copy takes too long."""
+        """Bring this peer up to date with the other members of the ring. Return whether that succeeded. Raises Fatal on a timeout."""
         if not action.sources:
             await self._runner.resume(action.round)
             return True
@@ -243,7 +243,7 @@ class Snapshots:
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 
     def restore_script(self, snapshot: Snapshot) -> None:
-        """Load only the state of a script that never leaves its site, from an older checkpoint."""
+        """Load only the script's private state, which other sites never send, from an older local checkpoint."""
         saved = ScriptOptimizer("")
         try:
             saved.load_state_dict(dict(snapshot.optimizer))
@@ -257,7 +257,7 @@ class Snapshots:
         """Load the state of the algorithm and of the optimizer. All values are checked first, so either all or none are loaded.
 
         Args:
-            integers: The buffers of the model that must be loaded too; None: load no state of the algorithm.
+            integers: The model's integer buffers, which are overwritten in place. None skips both them and the algorithm's state.
         """
         algorithm = self._parts.algorithm
         with self._runner.master.lock:
@@ -265,7 +265,7 @@ class Snapshots:
                 raise BadSnapshot("holds a different model")
             if not is_finite(snapshot.model):
                 raise BadSnapshot("holds a model with NaN or infinite values")
-            values: list[tuple[str, object, object]] = []  # (name, present value, saved value)
+            values: list[tuple[str, object, object]] = []  # (name, current value, saved value)
             if integers is not None:
                 names = algorithm.saved_attributes
                 values += [(name, getattr(algorithm, name), snapshot.algorithm.get(name)) for name in names]

@@ -32,7 +32,7 @@ START: Final = Origin()
 
 
 class TaskSteps:
-    """The training loop of a task, from the view of `StepDriver`. All methods run on the event loop.
+    """Adapts a task's rounds to the `Loop` interface of `StepDriver`. All methods run on the event loop.
 
     Args:
         has_common_data: Whether all peers have the same data. Only then can a peer go idle, or compute the samples of a straggler.
@@ -74,8 +74,8 @@ class TaskSteps:
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
         self._done: Done | More | None = None  # the answer for which the round waits
-        self._memory: Tensor | None = None  # for the state of another peer
-        self._state: Tensor | None = None  # this state, if this peer must continue with it
+        self._memory: Tensor | None = None  # receives another peer's state
+        self._state: Tensor | None = None  # a received state that is yet to be loaded
         self._has_begun = False
         self._must_save = False
         self._fatal: Fatal | None = None
@@ -106,10 +106,12 @@ class TaskSteps:
         """All-reduce the gradients of all peers for this step.
 
         Args:
-            part, seconds: What this peer has computed, and how long that took.
+            part: The result of this peer's shard.
+            seconds: Its compute time.
 
         Raises:
-            Superseded: If this peer has copied the state of another one instead, and Stopped at the end of the training.
+            Superseded: If this peer copied another peer's state instead.
+            Stopped: If the training ended.
         """
         vector, self._done = effect.gradient, None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
@@ -167,7 +169,7 @@ class TaskSteps:
         if self.has_ended:
             raise Stopped
 
-    # states
+    # state transfer
 
     async def _save(self) -> None:
         self._stepping.saved(await self._snapshots.take())

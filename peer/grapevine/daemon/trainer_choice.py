@@ -46,7 +46,7 @@ TrainerKind = Literal["thread", "process"]
 #: fast.
 PROCESS_FROM: Final = 2_000_000
 
-#: Contains the processor time that a container may use in a period, and the length of the period.
+#: The cgroup file with a container's CPU quota and period.
 CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
 
 #: If the new process uses no processor time for this long during its first chunk, it hangs. `auto` then uses a thread.

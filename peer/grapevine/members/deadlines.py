@@ -1,7 +1,8 @@
-"""How long a peer waits for the vector of a neighbour, and for which peers it does not wait at all.
+"""Failure detection for gossip: adaptive timeouts for the vectors of neighbours, and the set of suspected peers.
 
 A peer that has missed a deadline is a suspect, for which this peer does not wait. So a silent peer costs one time-out, and not one in every
-round. Any message from it ends the suspicion. Each peer has its own list of suspects and does not send it to others."""
+round. Any message from it ends the suspicion. Each peer has its own list of suspects and does not send it to others.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,8 @@ class DeadlineBounds:
     """Limits for the seconds that a peer waits for the vector of a neighbour after the end of a round.
 
     Attributes:
-        most: Also applies until `warm_up` exchanges with the neighbour have ended, because the usual delay is not known before.
+        most: The upper limit. It is also the deadline for the first `warm_up` exchanges with a neighbour, whose usual delay is not known
+            yet.
         mads: How far the deadline is above the median of the recent delays, in median absolute deviations. With a greater value, fewer late
             vectors are lost, but peers wait longer for failed neighbours.
     """
@@ -55,7 +57,7 @@ class NeighborDeadlines:
         """Return how long to wait for that peer.
 
         Args:
-            round_seconds: A typical round, because a healthy neighbour may be one round behind.
+            round_seconds: The duration of a typical round. The deadline allows for it, because a healthy neighbour may be one round behind.
         """
         recent = self._seconds.get(peer, ())
         if len(recent) < self._bounds.warm_up:
@@ -65,7 +67,7 @@ class NeighborDeadlines:
         return min(max(middle + self._bounds.mads * mad, least), self._bounds.most)
 
 
-#: The first and the longest pause before another exchange with a suspect (`Suspects.retry`). Each pause is twice as long as the last one.
+#: The first and the longest backoff before another exchange with a suspect (`Suspects.retry`), in seconds. It doubles each time.
 FIRST_PAUSE: Final = 1.0
 LONGEST_PAUSE: Final = 60.0
 
@@ -87,7 +89,10 @@ class _Silence:
 
 
 class Suspects:
-    """The suspects of one peer. The methods that return a bool return whether the set has changed."""
+    """The peers that missed a deadline, and that this peer no longer waits for.
+
+    `mark_timed_out`, `mark_alive` and `closed` return whether the set changed.
+    """
 
     def __init__(self) -> None:
         self._silences: dict[int, _Silence] = {}
@@ -123,7 +128,7 @@ class Suspects:
         return silence is not None and round >= silence.not_closed and self.mark_alive(peer)
 
     def retry(self, linked: Collection[int], now: float) -> None:
-        """Give linked suspects another exchange after a pause. Without common rounds, no control message could end the suspicion."""
+        """Retry connected suspects after their backoff. Asynchronous algorithms have no control message that could clear a suspicion."""
         for peer, silence in self._silences.items():
             if silence.is_over or peer not in linked:
                 continue

@@ -1,4 +1,4 @@
-"""What a peer whose trainer is a script publishes, so that all peers can size their shards and end with the same model."""
+"""The progress that a gossip script's peer publishes, so that all peers can size their shards and finish with the same model."""
 
 from __future__ import annotations
 

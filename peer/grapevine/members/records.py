@@ -1,4 +1,4 @@
-"""The records that the peers of a run publish about themselves, how they reach all peers, and what follows from them.
+"""Cluster membership: each peer publishes a versioned record about itself, which is gossiped to all others.
 
 A run has a fixed number of slots. The process that has a slot is its member. Only this process changes its record; peers forward it. Of two
 records, the one with the greater (incarnation, version) is the newer one. A new process that takes a slot uses a greater incarnation than
@@ -7,7 +7,8 @@ the process before, and it increases the version with each change.
 A record contains the neighbours to which its member has no link. From the records, each peer computes which members it can reach. A member
 that it can't reach is lost. So no peer declares another one lost, and there are no false reports to correct.
 
-`Coordination` sends urgent changes at once. All others wait for the next periodic message, which also repeats undelivered records."""
+`Coordination` sends urgent changes at once. All others wait for the next periodic message, which also repeats undelivered records.
+"""
 
 from __future__ import annotations
 
@@ -65,14 +66,14 @@ class State(enum.IntEnum):
 
 
 class Checkpoint(NamedTuple):
-    """A checkpoint with which the run can begin: the first round after it, and the sample clock before this round."""
+    """Identifies a checkpoint to resume from: the next round, and the number of samples that the cluster had trained on."""
 
     round: int
     samples_clock: int
 
 
 class Proposal(NamedTuple):
-    """The view that a peer proposes for the next all-reduce, and its training state (protocols/gossip/views.py).
+    """A peer's proposal for the members (the view) of the next all-reduce, and its training state (protocols/gossip/views.py).
 
     Attributes:
         members: A hash of the proposed peers.
@@ -95,7 +96,10 @@ class Closed(NamedTuple):
 
 
 class Member(NamedTuple):
-    """The record of a peer. proto/grapevine/v1/gossip.proto explains all fields. Membership does not depend on the last two."""
+    """The membership record of a peer. proto/grapevine/v1/gossip.proto documents each field.
+
+    `digest` and `age_seconds` do not affect membership.
+    """
 
     slot: int
     incarnation: int = 0
@@ -179,9 +183,9 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
 
 
 class Members:
-    """The newest record of each slot (`held`), and for each link the records that must still be sent on it.
+    """One peer's membership table: the newest record of each slot (`held`), and the records still to be sent on each link.
 
-    So the memory has a bound: one record for each slot, and one number for each slot and link.
+    Memory is bounded: one record for each slot, and one number for each slot and link.
 
     Args:
         all_train: Whether a slot without a record participates, as in simulations. Otherwise such a slot is empty.
@@ -331,7 +335,7 @@ class Members:
         """
         found = [j for j in neighbors(self.slot) if j in links and forwards(j)]
         reached = {self.slot, *found}
-        for i in found:  # it grows meanwhile
+        for i in found:  # breadth-first search: the list grows during the loop
             for j in neighbors(i):
                 if j not in reached and forwards(j) and not self.is_broken(i, j):
                     reached.add(j)
@@ -361,8 +365,8 @@ def choose_start(
 
     Args:
         offers: The checkpoints of each peer.
-        common: Prefer the newest round of which all peers have a checkpoint. With `barrier`, the result is then as without the
-            interruption.
+        common: Prefer the newest round for which all peers have a checkpoint. With `barrier`, the result then equals that of an
+            uninterrupted run.
         parameter_server: If it has checkpoints, one of them is used, because only this peer has the state of the optimizer.
     """
     if common:

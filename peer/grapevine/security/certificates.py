@@ -1,5 +1,4 @@
-"""Create the certificates with which the peers of a cluster identify themselves to each other (mutual TLS). They are derived from the
-secret of the cluster.
+"""Derives the certificates for mutual TLS between peers from the cluster's secret.
 
 By default, each peer derives the same key of a certificate authority from the secret. With it, the peer issues its own
 certificate, which contains its peer id (its slot). docs/guides/several-machines.md describes what this protects against.

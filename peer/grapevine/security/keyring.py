@@ -50,13 +50,12 @@ class Keyring:
         """Return the certificate and the key of a process.
 
         Args:
-            slot: See `issue`.
+            slot: The peer's id, or None for a process that only observes, such as `grapevine status`.
         """
         return self.certificates or issue(self.secrets, slot)
 
     def read_tokens(self) -> tuple[str, ...]:
-        """Return the tokens with which a browser can read the web pages of the peers. There is one token for each secret. With certificates
-        instead of a secret, each peer has its own token."""
+        """Return the access tokens for the web pages, one per secret. With certificates instead of a secret, each peer has its own."""
         if self.secrets:
             return tuple(map(read_token, self.secrets))
         assert self.certificates is not None, "a keyring has secrets or certificates"
@@ -85,8 +84,11 @@ def new_keyring() -> Keyring:
 
 
 def find_keyring(certificates: Path | None, secret_file: Path | None, environment: Mapping[str, str]) -> Keyring | None:
-    """Return the secret or certificates that the user has set with options or in the environment. Return None if there are none. Raise
-    ConfigError if they are invalid or can't be read."""
+    """Return the secret or certificates from the options or the environment, or None if the user set none.
+
+    Raises:
+        ConfigError: If they are invalid or can't be read.
+    """
     if secret_file is not None:
         accepted = _parsed(_read(secret_file, "--secret-file"), f"--secret-file: {secret_file}")
     elif text := environment.get(VARIABLE):
@@ -106,7 +108,7 @@ def find_keyring(certificates: Path | None, secret_file: Path | None, environmen
 
 
 def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
-    """Return the keyring of a peer that was started with `grapevine peer`: `chosen`, that of the user, or else the private one.
+    """Return the keyring for `grapevine peer`: `chosen` if the user set one, otherwise the user's default for this host.
 
     Raise ConfigError if the user has set none, but one of the addresses of the peers is on another host.
     """
@@ -122,7 +124,7 @@ def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
 
 
 def private_keyring() -> Keyring:
-    """Return the secret that all peers of this user on the local host share if the user has set none. Raise ConfigError."""
+    """Return the default secret, which all of this user's peers on this host share. Raises ConfigError."""
     try:
         path = private_file()
         return Keyring(_parsed(path.read_text(), str(path)))
@@ -133,8 +135,10 @@ def private_keyring() -> Keyring:
 
 @contextmanager
 def shared_with_user(keyring: Keyring) -> Iterator[None]:
-    """While this context is active, keep the secret of a run of `grapevine up` in a private file of the user. So the commands `status` and
-    `top` can connect to the run without `--secret-file`. This does nothing if the file can't be written."""
+    """Store the secret of a `grapevine up` run in a private file for the duration of the `with` block.
+
+    This lets `status` and `top` connect without `--secret-file`. A failure to write the file is ignored.
+    """
     path = None
     with suppress(OSError):
         path = state_folder() / "runs" / str(os.getpid())
@@ -150,8 +154,7 @@ def shared_with_user(keyring: Keyring) -> Iterator[None]:
 
 
 def keyrings_for(address: str, chosen: Keyring | None) -> list[Keyring]:
-    """Return the keyrings that a running peer at this address may accept: `chosen`, or else those of all peers of this user on the local
-    host.
+    """Return the keyrings to try for the peer at this address: `chosen`, or else all that this user's local peers use.
 
     Raise ConfigError if the user has set none, but the address is on another host.
     """
@@ -164,7 +167,7 @@ def keyrings_for(address: str, chosen: Keyring | None) -> list[Keyring]:
     found = [private_keyring()]
     for path in (state_folder() / "runs").glob("*"):
         try:
-            if os.name != "nt":  # there, this would end the process
+            if os.name != "nt":  # on Windows, os.kill would terminate the process
                 os.kill(int(path.name), 0)
             found.append(Keyring(_parsed(path.read_text(), str(path))))
         except ProcessLookupError:

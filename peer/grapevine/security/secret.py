@@ -18,8 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-#: The least number of characters of a secret. An attacker who has seen a certificate of the cluster can try any number of secrets on their
-#: own host, until one fits. So a secret needs at least 128 random bits.
+#: The minimum length of a secret. Anyone who has seen a certificate of the cluster can brute-force the secret offline, so it needs at least
+#: 128 random bits.
 MIN_CHARACTERS: Final = 32
 #: The environment variable with the secret. While a cluster changes its secret, it contains both the old and the new one.
 VARIABLE: Final = "GRAPEVINE_SECRET"
@@ -45,16 +45,17 @@ def check_secret(secret: str) -> str:
 
 
 def split_secrets(text: str) -> list[str]:
-    """Return the secrets in a text, which are separated by white space. Invisible characters are no part of a secret, such as the
-    byte-order mark with which Notepad begins a file, and the spaces without width in texts from web pages. Neither are quotes around
-    it, which `echo` of Windows and `docker run --env-file` keep."""
+    """Split a text at whitespace into secrets.
+
+    Invisible characters are dropped, such as Notepad's byte-order mark and zero-width spaces from web pages. So are enclosing quotes, which
+    Windows' `echo` and `docker run --env-file` keep.
+    """
     text = re.sub("[\u200b-\u200f\u2060\ufeff]", " ", text)
     return re.sub(r"""(?<!\S)(["'])(.*?)\1(?!\S)""", r"\2", text).split()
 
 
 def read_token(secret: str) -> str:
-    """Return the token with which browsers and Prometheus can read the web pages of a cluster. It is derived from the secret, but the
-    secret can't be computed from the token."""
+    """Derive the token with which browsers and Prometheus read a cluster's web pages. It does not reveal the secret."""
     derived = hmac.digest(secret.encode(), b"grapevine 1 read token", hashlib.sha256)
     return base64.urlsafe_b64encode(derived[:18]).decode()
 
@@ -90,10 +91,10 @@ def private_file() -> Path:
 
 
 def create_secret(path: Path) -> bool:
-    """Write a new secret to a file that only this user can read. If the file already exists, leave it unchanged and return False. Raise
-    OSError.
+    """Write a new secret to a file that only this user can read. Keep an existing file, and return False. Raises OSError.
 
-    Several processes may call this at the same time: only one creates the file, and no process reads an incomplete file."""
+    Several processes may call this at the same time: only one creates the file, and no process reads an incomplete file.
+    """
     if path.exists():
         return False
     with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=".secret-") as file:  # mode 0600

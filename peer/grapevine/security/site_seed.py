@@ -1,4 +1,4 @@
-"""The file with the secret seed of a site. With it, a restarted script splits its data as before. Grapevine never sends it."""
+"""Stores a site's secret seed, with which a restarted script reproduces its data split. Grapevine never sends the seed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 from grapevine.security.secret import create_secret, state_folder
 
-#: The folder for seeds inside that of `--checkpoint`. `--hosts` never copies a folder with such a name.
+#: The subfolder of `--checkpoint` that holds the seeds. `--hosts` never copies a folder with this name.
 SEEDS: Final = ".grapevine-seeds"
 #: With `--hosts`, this variable has a random value for one host and one command. No other site learns it.
 NONCE: Final = "_GRAPEVINE_SITE_NONCE"
@@ -29,7 +29,8 @@ def seed_file(checkpoint: str | None, words: Sequence[str], cluster: str | None 
 
     Args:
         words: The script and its arguments.
-        cluster, first: With Slurm, the name of the cluster and the number of the local host's first process.
+        cluster: With Slurm: the name of the cluster.
+        first: With Slurm: the number of this host's first process.
     """
     if checkpoint is not None:
         path = Path(checkpoint, SEEDS, str(first))
@@ -48,7 +49,10 @@ def seed_file(checkpoint: str | None, words: Sequence[str], cluster: str | None 
 
 
 def _derived_file(nonce: str) -> Path:
-    """Over ssh, no file outlives an attempt. So each attempt derives the same seed, and writes it to its temporary state folder."""
+    """Derive the seed from the nonce and the machine id, write it to the temporary state folder, and return the path.
+
+    With `--hosts`, no file survives a restart, so each attempt must derive the same seed again.
+    """
     of_host = MACHINE_ID.read_bytes() if os.access(MACHINE_ID, os.R_OK) else b""
     path = state_folder() / "seed"
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
     from grapevine.transport.client import PeerClient
 
-#: How long this peer refuses a process that sent invalid data: after the first fault, and at most. Each fault multiplies the time by 4.
+#: The first and the longest ban of a process that sent invalid data, in seconds. Each additional fault multiplies the time by 4.
 FAULT_SECONDS: Final = (1.0, 60.0)
 
-#: While a link is forwarded, the peers try a direct one after each such pause.
+#: While a link is forwarded, the peers retry a direct connection at this interval.
 DIRECT_RETRY_SECONDS: Final = 30.0
 
-#: When a link is replaced, the transport aborts this many of the latest vectors that it has sent without a confirmation.
+#: When a link is replaced, the transport aborts up to this many of the latest unacknowledged sends.
 MAX_UNCONFIRMED: Final = 64
 
 FLUSH_SECONDS: Final = 0.3
@@ -55,7 +55,12 @@ READ_SECONDS: Final = 2.0
 
 
 class _Fault(NamedTuple):
-    """A peer has sent invalid data this many times. Its process is refused until this time (`time.monotonic`)."""
+    """The temporary ban of a process that sent invalid data.
+
+    Attributes:
+        times: The number of faults of its peer so far.
+        until: When the ban ends (`time.monotonic`).
+    """
 
     process: int
     times: int
@@ -109,7 +114,7 @@ class Transport(ABC):
         """Connect to these peers too, and connect again whenever a link breaks, until `stop`.
 
         Args:
-            addresses: By the id of the peer.
+            addresses: Maps peer ids to addresses.
         """
         if not hasattr(self, "_listener"):
             raise RuntimeError("connect before start")
@@ -125,7 +130,7 @@ class Transport(ABC):
             self._connectors[peer] = self._spawn(self._keep_connected(peer), f"connect to peer {peer}")
 
     def set_members(self, addresses: Mapping[int, str]) -> None:  # noqa: B027
-        """Set the addresses of all known peers, also those that are no neighbours. Any of them can be a forwarder."""
+        """Set the addresses of all known peers, including non-neighbours. Any of them can act as a forwarder."""
 
     def has_route(self, peer: int) -> bool:
         """Return whether a forwarder can reach this peer, so that a link to it is about to come up."""
@@ -176,11 +181,12 @@ class Transport(ABC):
 
         Args:
             key: The other peer must use the same one. The keys on one link must increase; otherwise the method raises ValueError.
-            send, receive: Contiguous, on the CPU, float32 or uint8; None: no vector. Until the exchange has ended, `send` must not change,
-                and only the transport may use `receive`. A vector with another size or type fails as CORRUPT.
+            send: A contiguous float32 or uint8 CPU tensor, or None to send nothing. It must not change until the exchange ends.
+            receive: A buffer with the same requirements, or None. Only the transport may use it until the exchange ends. If the incoming
+                vector has a different size or dtype, the exchange fails as CORRUPT.
             atomic: Whether either both peers succeed or both fail (exchange.py).
-            on_received: For a peer that needs the received vector to compute its own one. It is called when that vector has arrived, and
-                the caller then supplies its own one with `ExchangeHandle.reply`.
+            on_received: For request-reply exchanges: called when the remote vector has arrived. The caller then supplies its own vector
+                with `ExchangeHandle.reply`.
         """
         exchange = ExchangeHandle(peer, key, send, receive, atomic=atomic, on_received=on_received)
         if (link := self._links.get(peer)) is None:
@@ -210,7 +216,7 @@ class Transport(ABC):
         await asyncio.gather(*(sender.goodbye() for sender in senders if sender.has_unread_vectors))
 
     async def stop(self) -> None:
-        """Wait at most READ_SECONDS as `goodbye` does. Then close all links, and accept no more connections."""
+        """Give the neighbours up to READ_SECONDS to read pending vectors. Then close all links, and stop accepting connections."""
         links = list(self._links.values())
         await asyncio.gather(*map(self._finish_link, links))
         if self._open_refusals:
@@ -245,8 +251,9 @@ class Transport(ABC):
         """Perform the handshake on a new connection, without a time limit. Return None after a refusal. Raises `StreamClosed`.
 
         Args:
-            expected_peer, certificate_names: See `check_hello`.
-            token: `Handshake.tag_in`.
+            expected_peer: The peer that was dialed, or None for an incoming connection.
+            certificate_names: The names in the remote TLS certificate, which must include the remote peer's id. None skips this check.
+            token: The random tag that the remote peer must put into each frame.
         """
         await stream.write(handshake.encode_hello(self.identity, token, forwarder))
         message = handshake.parse_control(await stream.read())
@@ -325,9 +332,8 @@ class Transport(ABC):
         """Run a link until it ends, in place of an older link to the same peer.
 
         Args:
-            plane: See `Traffic.data_plane`.
-            over: A future that is done when the stream of vectors has ended, because a reader that waits for an exchange does not notice
-                it.
+            plane: How vectors are sent: "grpc", "local" (shared memory) or "memory" (within one process).
+            over: Completes when the vector stream ends. A reader that is paused for an unopened exchange would not notice that.
         """
         peer = session.peer
         if self._slow_network is not None:
@@ -399,7 +405,7 @@ class Transport(ABC):
             await asyncio.sleep(max(delay, fault.until - time.monotonic() if fault is not None else 0.0))
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Start a task for whose end `stop` waits. The exception handler of the event loop gets its exception."""
+        """Start a background task that `stop` waits for. If it raises, the event loop's exception handler is called."""
         task = asyncio.get_running_loop().create_task(work, name=f"{name} (peer {self.identity.peer})")
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)

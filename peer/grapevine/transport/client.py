@@ -52,7 +52,7 @@ class EmptyForwarder(PeerUnreachable):
     """Raised when a standalone forwarder answers, but has no peers.
 
     Args:
-        keyring: The one that it has accepted.
+        keyring: The keyring that the forwarder accepted.
     """
 
     def __init__(self, address: str, keyring: Keyring) -> None:
@@ -92,14 +92,14 @@ async def connect(
 
 
 class PeerClient:
-    """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable.
+    """An RPC client for one peer. It connects lazily, and must stay on one event loop. Failed requests raise PeerUnreachable.
 
     Args:
         connect_seconds: How long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left.
         address: HOST:PORT, or a route through a forwarder.
 
     Attributes:
-        fallbacks: Additional ones, if the first connection fails.
+        fallbacks: Addresses to try in order if the first connection fails.
         name: What the certificate of the peer must contain.
         on_revoked: Called when a request fails because the certificate of either side is revoked.
     """
@@ -152,11 +152,21 @@ class PeerClient:
         return await self._read_bytes(wire.SnapshotRequest(complete=True, of_script=of_script), most, timeout)
 
     async def script_weights(self, most: int, timeout: float) -> bytearray:
-        """Like `complete_snapshot`, for the weights of a script after its next step."""
+        """Return the packed weights of the peer's script after its next step.
+
+        Args:
+            most: The size limit in bytes.
+            timeout: How long to wait while no data arrives.
+        """
         return await self._read_bytes(wire.SnapshotRequest(of_script=True), most, timeout)
 
     async def ask_script(self, question: bytes, most: int, timeout: float) -> bytearray:
-        """Like `complete_snapshot`, for a request to the daemon of a script with gossip."""
+        """Send an encoded request to the daemon of a script that uses gossip, and return the reply.
+
+        Args:
+            most: The reply's size limit in bytes.
+            timeout: How long to wait while no data arrives.
+        """
         return await self._read_bytes(wire.SnapshotRequest(of_script=True, question=question), most, timeout)
 
     async def _read_bytes(self, request: wire.SnapshotRequest, most: int, timeout: float) -> bytearray:
@@ -211,7 +221,8 @@ class PeerClient:
 
         Args:
             allocate: Returns a buffer for a number of bytes.
-            timeout, frame_timeout: Seconds for the whole snapshot and for each frame, or None.
+            timeout: The time limit for the whole snapshot in seconds, or None.
+            frame_timeout: The time limit for each frame in seconds, or None.
         """
         channel = await self._open_channel()
         method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = channel.unary_stream(

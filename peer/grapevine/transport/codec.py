@@ -105,7 +105,7 @@ def decode(message: bytes | memoryview, tag: int) -> Frame | Malformed:
 
 
 class Assembly:
-    """Puts a received vector together in a buffer. The pieces must arrive in order, have this dtype, and fill the buffer exactly."""
+    """Reassembles a vector from its frames. They must arrive in order, have the given dtype, and fill the buffer exactly."""
 
     def __init__(self, buffer: memoryview, dtype: DType = DType.FLOAT32) -> None:
         self._buffer = buffer

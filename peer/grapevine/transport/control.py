@@ -28,7 +28,7 @@ PING_SECONDS: Final = 5.0
 """The pause between two measurements of the round-trip time. The remote peer has as much time to answer."""
 
 NUM_PINGS: Final = 60
-"""The round-trip time without load is the shortest of so many last pings. The others may have waited behind vectors, or for a core."""
+"""The unloaded round-trip time is the minimum of this many recent pings. Slower ones may have waited behind vectors, or for a CPU."""
 
 
 @dataclass(slots=True)
@@ -38,7 +38,7 @@ class Traffic:
     Attributes:
         late_payloads: The number of vectors that arrived after their exchange had ended.
         round_trip_seconds: The round-trip time of the latest ping. NaN before the first one, and while the neighbour does not answer.
-        min_round_trip_seconds: The shortest recent one on the current link. 0 before the second ping.
+        min_round_trip_seconds: The shortest recent round-trip time on the current link. 0 before the second ping.
         data_plane: How vectors are sent over the current link: `grpc`, `local` (shared memory of one host) or `memory` (within one
             process).
         forwarder: What forwards the bytes of the current link, such as "peer 0" or an address. Empty for a direct link.
@@ -75,7 +75,7 @@ class ControlSender:
         self._close = close
         self._loop = asyncio.get_running_loop()
         self._has_messages = asyncio.Event()
-        self._pings: dict[int, asyncio.Future[None]] = {}  # those without an answer, by nonce
+        self._pings: dict[int, asyncio.Future[None]] = {}  # unanswered pings, by nonce
         self._frames_read = 0
         self._answer_after = math.inf  # frames to read before this peer answers the GOODBYE of the remote peer
         self._has_sent_goodbye = False

@@ -76,7 +76,7 @@ class ExchangeHandle:
     """An exchange with another peer. It uses the memory of the vectors until it ends. For the parameters, see `Transport.exchange`.
 
     Attributes:
-        outcome: A future that never has an exception, and that the transport never cancels.
+        outcome: Resolves to the result. It never holds an exception, and the transport never cancels it.
         payload: The vector to send, until the link has written it.
         link: None before the link has opened the exchange.
     """

@@ -53,7 +53,7 @@ EXCHANGE: Final = f"/{PACKAGE_SERVICE}/Exchange"
 STATUS: Final = f"/{PACKAGE_SERVICE}/Status"
 SESSION_KEY: Final = "grapevine-session-bin"
 MAX_SNAPSHOTS: Final = 2
-"""To how many clients a peer sends its model at the same time, and to how many its complete state. Each one needs a copy in memory."""
+"""The limit for concurrent downloads of the model and, separately, of the complete state. Each download needs a copy in memory."""
 
 SPARE_CALLS: Final = 1024
 """How many requests and handshakes the server accepts at the same time, in addition to the calls of the links."""
@@ -105,7 +105,7 @@ class GrpcTransport(Transport):
 
     Args:
         listen: The "host:port" at which other peers can connect to this one. Port 0 selects a free port.
-        forwarders: Addresses at which it registers besides those of other peers (forwarding/).
+        forwarders: The addresses of forwarders to register at, in addition to other peers (forwarding/).
     """
 
     def __init__(
@@ -164,7 +164,7 @@ class GrpcTransport(Transport):
             here = self._listen.replace("0.0.0.0:", "127.0.0.1:") if self._listen.startswith("0.") else self._listen
             routes.append(route_to(peer, here.replace("[::]", "[::1]")))
         link = self._links.get(peer)
-        # The lower peer connects first, so a link from the higher one shows that its address can't be reached.
+        # The peer with the lower id dials first. If the other one had to open the link, its address is unreachable.
         is_hidden = link is not None and (
             link.session.forwarder or (peer > self.identity.peer and not link.session.is_from_lower)
         )
@@ -205,7 +205,7 @@ class GrpcTransport(Transport):
     # connecting
 
     async def _keep_routing(self) -> None:
-        """Connect through a forwarder to each neighbour without a link. Direct attempts go on meanwhile, and their links win."""
+        """Connect through a forwarder to each neighbour without a link. Direct attempts continue, and a direct link takes precedence."""
         fallback, attempts = Fallback(self.identity.peer), dict[int, asyncio.Task[None]]()
 
         async def connect(peer: int, route: Route) -> None:

@@ -20,7 +20,7 @@ from grapevine.transport.pinning import REVOKED
 PACKAGE_SERVICE: Final = "grapevine.v1.Gossip"
 
 FIRST_BACKOFF_SECONDS: Final = 0.05
-"""The pause after the first failed attempt to connect to a peer. It doubles with each further failure."""
+"""The delay after the first failed connection attempt. It doubles with each failure."""
 
 LAST_BACKOFF_SECONDS: Final = 1.0
 """The longest pause between two attempts to connect to a peer."""
@@ -71,7 +71,8 @@ def channel_options(timeout: float | None) -> list[tuple[str, int]]:
     """Return the gRPC options that both ends of a connection need.
 
     Args:
-        timeout: See `open_channel`. None inside a tunnel, where pings would wait behind its buffers. Its own connections detect a loss.
+        timeout: The connection timeout in seconds, half of which is added to the keepalive timeout. None disables keepalive pings. Use it
+            inside a tunnel, where pings would queue behind buffered data, and the outer connections detect a loss.
     """
     return [
         *([] if timeout is None else _keepalive_options(timeout)),

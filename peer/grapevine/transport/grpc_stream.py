@@ -1,4 +1,4 @@
-"""The ends of gRPC calls: streams of bytes, the certificate of a client, and errors for it."""
+"""Helpers for gRPC calls: a byte-stream wrapper, access to the client's certificate, and aborting with an error."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Call: TypeAlias = grpc.aio.StreamStreamCall[bytes, bytes]
 
 
 def _is_error(record: logging.LogRecord) -> bool:
-    """gRPC logs a traceback if a client disappears while the server ends its call. Peers may leave at any time."""
+    """Filter out the traceback that gRPC logs if a client disconnects as its call ends. Peers may leave at any time."""
     return not (record.exc_info and type(record.exc_info[1]).__name__ == "ExecuteBatchError")
 
 

@@ -51,11 +51,12 @@ class Handshake:
     """The result of a successful handshake with process `process` of `peer`.
 
     Attributes:
-        tag_out, tag_in: The random numbers in each sent and each received frame, so that the peers refuse data of other links.
+        tag_out: The random tag in each sent frame. The tags let peers reject frames of other links.
+        tag_in: The tag that each received frame must have.
         socket_name: The Unix socket for a faster connection on the same host, or "".
-        grace_seconds: See `Transport`.
+        grace_seconds: How long a cancelled atomic exchange still waits for the remote peer's vote.
         is_from_lower: Whether the peer with the lower id has opened the connection.
-        forwarder: Its name, or "" for a direct link.
+        forwarder: The name of the forwarder, or "" for a direct link.
     """
 
     peer: int
@@ -70,7 +71,7 @@ class Handshake:
 
     @property
     def preference(self) -> tuple[bool, bool]:
-        """Of two links between the same processes, both keep the one with the greater value."""
+        """The link's priority. If two processes have two links to each other, both keep the one with the greater value."""
         return not self.forwarder, self.is_from_lower
 
 
@@ -89,7 +90,7 @@ class Refusal:
 
 
 def other_release(release: str) -> str:
-    """Return the end of a message about a peer with this version of Grapevine. It is empty if this peer has the same one."""
+    """Describe a version mismatch with a remote peer, as the end of an error message. Return "" if the versions match."""
     if (release := release or "0.1.0") == __version__:  # 0.1.0 does not send its version
         return ""
     return f"has Grapevine {_quote(release)} instead of {__version__}; install the same version on all hosts"

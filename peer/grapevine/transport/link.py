@@ -53,14 +53,15 @@ _NO_KEY: Final = ExchangeKey(-1, 0)
 
 
 class Listener(Protocol):
-    """Receives the events of a transport, on the event loop, so each method must return at once.
+    """Receives the events of a transport. The methods run on the event loop, and must not block.
 
-    peer: the neighbour that sent or forwarded a message; None if unknown."""
+    Their argument `peer` is the neighbour that sent or forwarded the message, or None if it is unknown.
+    """
 
     def on_closed(self, peer: int, closed: Closed) -> None: ...
 
     def on_members(self, peer: int, members: Sequence[Member]) -> None:
-        """Handle records. The transport has checked that their values are valid."""
+        """Handle membership records, which the transport has already validated."""
 
     def on_link_up(self, peer: int, process: int) -> None: ...
 

@@ -41,14 +41,15 @@ MAX_UNREAD: Final = 64
 
 _HEADER = struct.Struct("<cI")
 _TOKEN = struct.Struct("<Q")
-_PLACE = struct.Struct("<II")  # the id of a process, and the number of its open file with the shared memory
+_PLACE = struct.Struct("<II")  # the pid, and the file descriptor of the shared memory
 
 
 class LocalConnection:
     """One end of a connection between two peers on one host. It is the stream of control messages, and `frames` is that of vectors.
 
     Args:
-        sent, received: The segments of shared memory to which this peer and the remote peer write.
+        sent: The shared-memory segment that this peer writes.
+        received: The segment that the remote peer writes.
     """
 
     def __init__(
@@ -226,8 +227,7 @@ async def _share_memory(
     """Create a segment of shared memory, to which this peer will write, and open that of the remote peer. Return both.
 
     Args:
-        token: The content of the segments at first. It shows that the opened one is the right one, because the processes of a container
-            have other ids.
+        token: Written to the start of both segments. It proves that the right segment was opened, because pids differ between containers.
 
     Raises:
         OSError: If the remote process belongs to another user, for instance.

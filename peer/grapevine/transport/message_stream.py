@@ -32,7 +32,7 @@ class MessageStream(Protocol):
         """Return the next message. Its memory is valid only until the next call."""
 
     async def wait_for_room(self, num_bytes: int) -> None:
-        """Wait until the next `write` can copy a message of this size at once. The sender can then check whether it may still read it."""
+        """Wait until `write` can copy a message of this size without blocking. The sender can then check that its data is still valid."""
 
     async def write(self, *parts: Bytes) -> None:
         """Send these parts as one message. Wait while the remote peer does not read, so that the data in transit is limited."""
@@ -46,7 +46,8 @@ class SlowNetwork:
     """The emulated network connection of one peer, for example for `grapevine up --scenario wan`. Lost packets are not emulated.
 
     Attributes:
-        latency, jitter: The delay of a message in seconds, and the mean of an additional random one.
+        latency: The fixed delay of a message, in seconds.
+        jitter: The mean of an additional, exponentially distributed delay.
         bandwidth: In bytes per second.
     """
 
@@ -61,10 +62,10 @@ class SlowNetwork:
         self._random = random.Random(self.seed)
 
     def due(self, num_bytes: int, now: float, *, shares_uplink: bool) -> float:
-        """Return when a message arrives that is sent now.
+        """Return the arrival time of a message that is sent now.
 
         Args:
-            shares_uplink: Whether it waits for earlier ones; control messages don't.
+            shares_uplink: Whether the message queues behind earlier ones. Control messages don't.
         """
         sent = now
         if shares_uplink and self.bandwidth < math.inf:
@@ -73,7 +74,10 @@ class SlowNetwork:
 
 
 class SlowStream:
-    """The sender adds the time of arrival to each message, and the receiver waits until then. Both must run on the same host."""
+    """Delays the messages of a stream to emulate a slow network.
+
+    The sender stamps each message with its arrival time, and the receiver waits until then. So both must run on the same host.
+    """
 
     def __init__(self, stream: MessageStream, network: SlowNetwork, *, shares_uplink: bool) -> None:
         self._stream = stream

@@ -1,4 +1,4 @@
-"""Converts the records of peers (grapevine/members/records.py) to protobuf messages and back."""
+"""Converts membership records (grapevine/members/records.py) to protobuf messages and back."""
 
 from __future__ import annotations
 

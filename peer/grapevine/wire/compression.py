@@ -49,7 +49,7 @@ SMALLEST_INT8: Final = 2.0**-118
 
 
 class WireFormat(ABC):
-    """A format for whole vectors. A subclass encodes and decodes one piece [p], with p <= PIECE, as the bytes `code`."""
+    """The base class of vector codecs. A subclass converts one piece [p], with p <= PIECE, to and from the byte tensor `code`."""
 
     #: Roughly how many passes over the vector the encoding takes. The daemon moves expensive work from the event loop to a thread.
     work: ClassVar[int] = 2
@@ -155,7 +155,7 @@ class _Blocks(WireFormat):
 
     @abstractmethod
     def _scales(self, largest: Tensor) -> Tensor:
-        """Return the factor of each block, from its largest absolute value. If that is not finite, the factor must not be either."""
+        """Return each block's scale, given its largest absolute value. A non-finite value must give a non-finite scale."""
 
     @abstractmethod
     def _round_(self, multiples: Tensor) -> Tensor: ...

@@ -1,6 +1,7 @@
 """Turns messages into JSON and back. A message is a named tuple, whose annotations say which values are valid.
 
-pydantic could do this, but it would import further modules into the processes of users."""
+pydantic could do this, but it would import additional modules into the user's process.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +34,10 @@ def valid(value: Any, is_valid: object) -> Any:
 
 MAX_NUMBER: Final = (1 << 53) - 1
 
-# An annotation can have a function, which checks a decoded value and returns that of the field.
-#: The number of a step, a term, a batch or a peer; -1: none.
+# The id of a step, term, batch or peer; -1 for none. The function in an `Annotated` type validates and converts the decoded value.
 Number: TypeAlias = Annotated[int, lambda value: valid(value, type(value) is int and -1 <= value <= MAX_NUMBER)]
 Amount: TypeAlias = Annotated[float, lambda value: float(valid(value, 0 <= value < math.inf))]
-#: A number of any length, in a field `present`. JSON limits the length of numbers, so there it is a hexadecimal text.
+#: A bit mask of any length, for fields named `present`. JSON limits the length of numbers, so it is encoded as a hexadecimal string.
 Bits: TypeAlias = Annotated[int, lambda text: int(valid(text, "-" not in text), 16)]
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=lambda _: None)
@@ -46,7 +46,7 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class Encoding(Generic[M]):
-    """The kind of a message and its fields, as JSON. A tensor becomes None.
+    """Encodes a message as the JSON array [type index, fields]. A tensor becomes None.
 
     Args:
         kinds: The union of the classes of all messages.
@@ -71,13 +71,13 @@ class Encoding(Generic[M]):
 
 @cache
 def _reader(kind: Any) -> Callable[[Any], Any]:
-    """Return a function that checks a value of JSON, and turns it into this type."""
+    """Return a function that validates a parsed JSON value, and converts it to the type `kind`."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is Annotated:
         return arguments[1]  # type: ignore[no-any-return]
     if origin is Literal:
         return lambda value: valid(value, value in arguments)
-    if origin in (Union, UnionType):  # with None
+    if origin in (Union, UnionType):  # only `X | None` is supported
         read = _reader(arguments[0])
         return lambda value: None if value is None else read(value)
     if origin is dict:

@@ -59,7 +59,7 @@ class ProtobufEncoding(Generic[M]):
     @cached_property
     def _schema(self) -> _Schema:
         """The loaded schema. Raises TypeError if it disagrees with the tuples."""
-        # The import is late, so that a script can first choose its protobuf, as with PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION.
+        # Import lazily, so that a script can first configure protobuf, for instance with PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION.
         from google.protobuf.descriptor_pb2 import FileDescriptorSet
         from google.protobuf.descriptor_pool import DescriptorPool
         from google.protobuf.message import DecodeError
@@ -80,19 +80,19 @@ class ProtobufEncoding(Generic[M]):
         return schema
 
     def encode(self, message: M) -> bytes:
-        """Return a message without its payload."""
+        """Serialize a message, leaving out its payload."""
         name, write = self._schema.writers[type(message)]
         data: bytes = self._schema.envelope(**{name: write(message)}).SerializeToString()
         return data
 
     def decode(self, data: bytes, payload: Any) -> M:
-        """Return a message with this payload, which is None or empty if it has none. Raises ValueError if the message is invalid."""
+        """Parse a message and attach its payload, which is None or empty if there is none. Raises ValueError if it is invalid."""
         schema = self._schema
         try:
             envelope = schema.envelope.FromString(data)
         except (schema.error, RecursionError):
             raise ValueError("invalid message") from None
-        # The parser accepts unknown fields, duplicates and wrong types. Without them, the message is shorter.
+        # The parser tolerates unknown fields, duplicates and wrong types. Detect them by size: the parsed message is then shorter.
         envelope.DiscardUnknownFields()
         ((field, body),) = valid(envelope.ListFields(), 0 < envelope.ByteSize() == len(data))
         message: M = schema.readers[field](body, payload)
@@ -118,7 +118,7 @@ class _Converter(NamedTuple):
 
     Attributes:
         write: Returns the argument for the constructor of a protobuf message.
-        read: Checks a parsed value, and returns that for the tuple. Raises ValueError.
+        read: Validates a parsed value, and converts it for the tuple. Raises ValueError.
         absent: The value of a field that was not sent.
     """
 
@@ -175,7 +175,7 @@ def _value(kind: Any, field: Any) -> _Converter:
 
 
 def _escape(text: str) -> str:
-    """A text can contain a file name that is not valid UTF-8, which protobuf rejects."""
+    """Escape characters that are not valid UTF-8, which protobuf rejects. They can occur in file names."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 

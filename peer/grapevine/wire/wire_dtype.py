@@ -16,7 +16,7 @@ class WireDtype:
 
     Attributes:
         kind: One of KINDS.
-        fraction: The part of a vector's elements that top-k sends, in (0, 1].
+        fraction: The fraction of a vector's elements that top-k sends, in (0, 1].
     """
 
     kind: str
@@ -27,8 +27,7 @@ class WireDtype:
 
     @property
     def keeps_replicas(self) -> bool:
-        """Whether gossip algorithms send only changes (protocols/gossip/replicas.py), because this format would lose too much of a whole
-        vector."""
+        """Whether gossip sends deltas (protocols/gossip/replicas.py), because this format is too lossy for a whole model."""
         return self.kind in ("int8", "top-k")
 
     @classmethod

@@ -1,1 +1,4 @@
-"""Gossip for scripts in the daemon. The rounds are those of a task (daemon/round_runner.py). Start reading at gossip_peer.py."""
+"""The daemon's side of gossip for scripts. It runs the same rounds as for tasks (daemon/round_runner.py).
+
+A site is a peer with private data, in federated training. Start reading at gossip_peer.py.
+"""

@@ -1,6 +1,7 @@
-"""Makes the frozen weights of a script equal to those of a neighbour, before its peer trains.
+"""Synchronizes a script's frozen weights with those of a neighbour before training starts.
 
-The daemon keeps only their checksums. Weights that differ pass through it in pieces, from one script to the other."""
+The daemon keeps only their checksums. Weights that differ pass through it in pieces, from one script to the other.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +25,9 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerUnreachable
 from grapevine.wire.encoding import Encoding
 
-#: A piece ends after this many bytes or weights. The list of checksums has at most this many bytes.
+#: A transfer is split after this many bytes or tensors. PIECE_BYTES also limits the size of the checksum list.
 PIECE_BYTES, PIECE_WEIGHTS = 64 << 20, 1000
-#: A script has at most this many open requests. A peer whose request is refused repeats it.
+#: The maximum number of pending requests to a script. A peer whose request is refused retries it.
 MAX_OPEN: Final = 8
 
 
@@ -38,7 +39,10 @@ _LIST: Final = Encoding[_Listed](_Listed)
 
 
 def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> list[tuple[int, int]]:
-    """Return the indices in both lists of the weights to copy. Several models can have the same names, so equal weights pair first."""
+    """Return (index in `own`, index in `other`) for each weight that must be copied.
+
+    Weights are matched by name. Several models can use the same names, so identical weights are paired first.
+    """
     unpaired = defaultdict[str, list[int]](list)
     for j, weight in enumerate(other):
         unpaired[weight.name].append(j)

@@ -48,13 +48,13 @@ class GossipPeer(Peer):
     """Runs gossip rounds with a script as the trainer.
 
     Args:
-        model: Describes the vector [d] with the first weights of the script.
+        model: Describes `vector` [d], which holds the script's initial weights.
         is_stopped: Returns whether the user has stopped the script.
 
     Attributes:
         before_leaving: Awaited when the script has ended.
-        is_complete: Whether it has ended normally.
-        left: The reply to its end.
+        is_complete: Whether the script ended normally.
+        left: The reply that the script gets when it finishes.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class GossipPeer(Peer):
 
     @property
     def final_steps(self) -> int:
-        """The number of common steps at the end of the last training loop."""
+        """The cluster's step count at the end of the last training loop."""
         return self._link_to_script.end.averaged.began
 
     def _see_records(self) -> None:
@@ -187,7 +187,7 @@ class GossipPeer(Peer):
             self._script.send(self.left)
 
     async def _report_others(self) -> None:
-        """Send the number of other peers to the script whenever it changes, and count what is missing. Never returns."""
+        """Notify the script whenever the number of peers changes, and track missing sites. Never returns."""
         await self._has_started.wait()
         coordination = self.control.coordination
         before = coordination.ready()

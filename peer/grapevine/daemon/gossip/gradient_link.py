@@ -1,8 +1,7 @@
-"""Connects a script that exchanges gradients with the rounds of its peer.
+"""Connects a script that all-reduces gradients with the rounds of its peer.
 
-The script sends a `GradientReady` with each gradient.
-It gets a reduced gradient only while a round is open, so it still waits when a checkpoint
-is due.
+The script sends `GradientReady` for each gradient. It gets the reduced gradient only while a round is open, so it is still waiting when a
+checkpoint is taken between two rounds.
 """
 
 from __future__ import annotations
@@ -109,7 +108,7 @@ class GradientLink(ScriptLink):
         return reply
 
     def _ask_for_report(self) -> None:
-        """The script reports each gradient anyway."""
+        """Do nothing, because the script already reports every gradient."""
 
     # the state of the script
 
@@ -117,7 +116,7 @@ class GradientLink(ScriptLink):
         sums = self._trainer.log
         others = other_loops(self._host.control).values()
         if sums.is_stale and all(each.is_skipping or each.num_ended > each.mean for each in others):
-            await self._host.runner.off_loop(lambda: sums.skip_to(sums.newest))  # nobody has better weights
+            await self._host.runner.off_loop(lambda: sums.skip_to(sums.newest))  # no peer has newer weights
         if sums.has_moved_on and not sums.is_stale:
             await self._request_state()
         if (storing := self._storing) is not None:

@@ -16,9 +16,9 @@ from grapevine.allreduce.pending import SlotGradients
 from grapevine.channel.gossip import SumKey
 from grapevine.protocols.gossip.algorithm import is_finite
 
-#: The key (step, AFTER) follows all reduced gradients of this step.
+#: The key (step, AFTER) sorts after all reduced gradients of that step.
 AFTER: Final = 1 << 20
-#: A log has at most this many reduced gradients. They have the size of this many models, or this many elements if that is more.
+#: The log keeps at most MAX_SUMS gradients. Their total size is limited to MAX_MODELS models or MIN_ELEMENTS, whichever is larger.
 MAX_SUMS, MAX_MODELS, MIN_ELEMENTS = 64, 6, 1 << 23
 
 
@@ -40,7 +40,7 @@ class Entry(NamedTuple):
 
 
 def read_entry(tree: Any, sizes: Sequence[int]) -> Entry:
-    """Return the entry for a result of `Entry.tree`. Raises ValueError."""
+    """Validate and deserialize the output of `Entry.tree`. Raises ValueError."""
     match tree:
         case [[int(step), int(index)], [list(), Tensor(), Tensor(), Tensor()], str(settings), bool(finite)]:
             slots, *tensors = cast(Any, tree[1])
@@ -54,17 +54,17 @@ def read_entry(tree: Any, sizes: Sequence[int]) -> Entry:
 class SumLog:
     """Stores reduced gradients until the script applies them.
 
-    Each script applies the same reduced gradients in the same order, a straggler only later.
+    All scripts apply the same reduced gradients in the same order. A straggler just applies them later.
 
     Args:
         num_elements: The size of the model.
 
     Attributes:
         newest: The key of the last reduced gradient.
-        applied: The key of the last one in the script's weights.
+        applied: The key of the last gradient that the script applied.
         is_stale: Whether the script has missed a reduced gradient.
-        since_saved: The trees of all reduced gradients after the saved state of the script; None: they have become too many.
-        frozen_at: The step after which all scripts freeze BatchNorm; 0: no site has asked for that.
+        since_saved: The serialized gradients since the script last saved its state. None if there were too many, or that state is outdated.
+        frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
     """
 
     def __init__(self, num_elements: int) -> None:
@@ -74,23 +74,23 @@ class SumLog:
         self.begin((0, AFTER), [])
 
     def begin(self, key: SumKey, entries: list[Entry]) -> None:
-        """Called when the script gets the state after this reduced gradient."""
+        """Reset the log for a script whose state includes all gradients up to `key`. `entries` are the later ones."""
         self.applied = self._taken = key
         self._lacks_moments = False
         self.newest, self._entries, self.is_stale = entries[-1].key if entries else key, entries, False
         self.keep_from(key)
 
     def skip_to(self, key: SumKey, *, lacks_moments: bool = False) -> None:
-        """Take the script's weights for those after this reduced gradient. Its saved state is outdated then.
+        """Treat the script's current weights as including all gradients up to `key`. This invalidates its saved state.
 
         Args:
-            lacks_moments: Its optimizers have made other steps, so it needs a copy if it trains on.
+            lacks_moments: Whether its optimizer state differs from the others', so that it must copy a state before it trains again.
         """
         self.begin(key, self.after(key))
         self.since_saved, self._lacks_moments = None, lacks_moments
 
     def keep_from(self, key: SumKey) -> None:
-        """Called when the script has saved its state after this reduced gradient."""
+        """Restart `since_saved`, because the script saved a state that includes all gradients up to `key`."""
         self._saved = self.after(key)
         self.since_saved = [each.tree() for each in self._saved]
 
@@ -109,13 +109,13 @@ class SumLog:
                 self._saved, self.since_saved = [], None
 
     def reach(self, key: SumKey, applied: SumKey) -> None:
-        """Called when the script asks for a reduced gradient."""
+        """Record that the script requests gradient `key`. Drop the entries up to `applied`, and set `is_stale` if it skipped any."""
         self.is_stale |= self._lacks_moments or any(self._taken < each.key < key for each in self._entries)
         self.applied = max(self.applied, applied)
         self._entries = self.after(self.applied)
 
     def take(self, key: SumKey) -> Entry | None:
-        """Return a reduced gradient up to the newest one. None: the script must run no step."""
+        """Return the reduced gradient `key`, which must not be after `newest`. Return None if the script must skip this step."""
         self._taken = max(self._taken, key)
         return None if self.is_stale else next((each for each in self._entries if each.key == key), None)
 

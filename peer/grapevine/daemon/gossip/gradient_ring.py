@@ -1,7 +1,8 @@
 """Non-blocking ring all-reduce (protocols/gossip/algorithms/ring_all_reduce.py) for scripts, which run the optimizer step themselves.
 
-The daemon of a straggler participates without asking its script. So a round begins with a small all-reduce of headers, from which all learn
-the step and the parameters. Then each peer adds what its script has finished, and appends the mean to its log (gradient_log.py).
+A straggler's daemon participates without waiting for its script. So a round begins with a small all-reduce of headers, which tells all
+peers the step and the parameters to reduce. Each peer then contributes the gradients that its script has finished, and appends the mean to
+its log (gradient_log.py).
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ from grapevine.wire.compression import FP32, WireFormat
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import RoundPlan
 
-#: Weights that differ by a smaller fraction are equal. Heterogeneous devices round differently, but with one gradient that does not grow.
+#: The relative tolerance for comparing the weights of two peers. Heterogeneous devices round differently, but the error does not grow while
+#: all apply the same gradient.
 DRIFT: Final = 1e-4
-#: If many small sites have a batch in the same round, their sum is at most this many times as large as their mean.
+#: Limits a reduced gradient to this multiple of the mean gradient, for rounds in which many small sites contribute a batch.
 MAX_SCALE: Final = 4.0
 #: The settings of an optimizer have at most this many bytes.
 MAX_SETTINGS: Final = 1 << 20
@@ -48,7 +50,7 @@ NUM_KEPT: Final = 4
 
 
 class _Factors(WireFormat):
-    """`FactorInt8Codec`, with zeros that fill the last block."""
+    """Quantizes PowerSGD factors to int8 with `FactorInt8Codec`, padding the last block with zeros."""
 
     def piece_bytes(self, p: int) -> int:
         return FactorInt8Codec(p + -p % FINE_BLOCK, 0).num_bytes
@@ -73,7 +75,8 @@ class _Header(NamedTuple):
     """The metadata that each member contributes at the start of a round.
 
     Attributes:
-        high, low: The digits of the step for which a script waits; 0: none.
+        high: The step for which the script waits, divided by MAX_FLOAT32_INTEGER, so that float32 holds it exactly.
+        low: The remainder of that division. Both are 0 if the script is not waiting.
         length: The size of its optimizer settings.
         stride: Its site contributes a batch to one in this many steps.
         marks: Sampled weights and tensor norms, which reveal diverged replicas.
@@ -96,7 +99,7 @@ class _Header(NamedTuple):
         return int(self.high) * MAX_FLOAT32_INTEGER + int(self.low), int(self.number)
 
     def differs_from(self, other: _Header) -> bool:
-        """A single weight can be almost 0, so all of them are compared together."""
+        """Return whether two replicas diverged. The sampled weights are compared as one vector, because a single one can be almost 0."""
         parts = slice(NUM_MARKS // 2), *(slice(at, at + 1) for at in range(NUM_MARKS // 2, NUM_MARKS))
         return any(math.dist(self.marks[at], other.marks[at]) > DRIFT * math.hypot(*other.marks[at]) for at in parts)
 
@@ -109,9 +112,9 @@ class GradientRing(RingAllReduce):
         ratio: The compression ratio of `--compress`, or 0.
 
     Attributes:
-        request: The offer and the slots of a script that waits for a reduced gradient.
+        request: While the script waits for a reduced gradient: its message, and the slots to reduce.
         source: After a round, the peer whose state this one must copy.
-        has_drifted: Whether that was ever because of other weights.
+        has_drifted: Whether a copy was ever needed because the weights diverged.
     """
 
     def __init__(
@@ -122,7 +125,7 @@ class GradientRing(RingAllReduce):
         self.request: tuple[GradientReady, list[int]] | None = None
         self.source: int | None = None
         self.has_drifted = False
-        self._stride = 1.0  # of the last offer
+        self._stride = 1.0  # from the script's last `GradientReady`
         self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
         self._view, self._num_sums = View(-1, ()), 0
         self._ring, self._codec = lru_cache(4 * NUM_KEPT)(self._make_ring), lru_cache(NUM_KEPT)(self._make_codec)
@@ -133,9 +136,9 @@ class GradientRing(RingAllReduce):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the script needs another round.
+        """Whether the script is waiting for another all-reduce.
 
-        One that has missed reduced gradients first skips up to the newest, unless its data are private.
+        A script that missed reduced gradients first fast-forwards to the newest one, unless its data are private.
         """
         needs_copy = self._log.is_stale and self.state.different_data
         return (request := self.request) is not None and (needs_copy or request[0].key > self._log.newest)
@@ -144,7 +147,7 @@ class GradientRing(RingAllReduce):
         done: Accumulated = yield Accumulate()
         self.source, view = None, (yield GetView())
         while isinstance(view, View):
-            if view != self._view:  # the residuals of sites cancel each other, so none may stay if one is lost
+            if view != self._view:  # PowerSGD residuals cancel across sites, so reset all if one is lost
                 self._codec.cache_clear()
             self._view, self._num_sums = view, 0
             try:
@@ -181,7 +184,7 @@ class GradientRing(RingAllReduce):
     def _gather(
         self, request: tuple[GradientReady, list[int]] | None, num_samples: int
     ) -> Effects[tuple[dict[int, _Header], list[int], int]]:
-        """Return the headers of all members, the slots for which their scripts wait, and the number of their samples."""
+        """All-gather the headers. Return them by peer, with the slots that any script requested and the total number of samples."""
         members, header, wanted = self._view.members, _Header(self._log.is_stale), zeros(len(self._shapes))
         if request is not None:
             offer, slots = request
@@ -198,20 +201,21 @@ class GradientRing(RingAllReduce):
         return dict(zip(members, headers, strict=True)), wanted.nonzero()[:, 0].tolist(), int(count)
 
     def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header]) -> None:
-        """Set `source` if the script has missed reduced gradients, or has other weights than the first of the largest sites."""
+        """Choose a peer to copy from (`source`) if the script missed reduced gradients, or diverged from the largest waiting site."""
         peer, first = self.state.peer, min(waiting, key=lambda j: waiting[j].stride, default=None)
         if headers[peer].is_stale and self.request is not None:
             self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
-            if self.source is None:  # nobody has better weights
+            if self.source is None:  # no peer has newer weights
                 self._log.skip_to(self._log.newest)
         elif first is not None and peer in waiting and waiting[peer].differs_from(waiting[first]):
             self.source, self.has_drifted = first, True
 
     def _average(self, own: SlotGradients, text: bytes) -> Effects[tuple[SlotGradients, str]]:
-        """Return the weighted mean of all members, and the text that one of them has.
+        """All-reduce the gradients. Return their weighted mean, and the optimizer settings that one member passed as `text`.
 
         A site with the stride k has a batch in every k-th round, but adds 1/k of its samples to the divisor in each round. So a sample
-        has the same weight whichever other sites contribute to its round."""
+        has the same weight whichever other sites contribute to its round.
+        """
         values, weights = own.values.clone(), own.weights if self.state.weighting == "samples" else own.weights.sign()
         parts = self._pending.parts(own.slots, values)
         for part, weight in zip(parts, weights.tolist(), strict=True):
@@ -252,7 +256,7 @@ class GradientRing(RingAllReduce):
         codec = self._codec(tuple(slots))
         tensors = [part.view(self._shapes[slot]) for slot, part in zip(slots, parts, strict=True)]
         first, second = map(zeros, codec.sizes)
-        codec.load(tensors)  # also a straggler, whose residual cancels those of the others
+        codec.load(tensors)  # even on a straggler, whose residual cancels those of the others
         codec.write_first(first)
         yield from self._sum([first], _FACTORS)
         codec.read_first(first)
@@ -264,7 +268,8 @@ class GradientRing(RingAllReduce):
     def _sum(self, tensors: list[Tensor], wire: WireFormat = FP32) -> Effects[list[Tensor]]:
         """All-reduce tensors in place over the ring, and return them."""
         if size := sum(sizes := [each.numel() for each in tensors]):
-            # The ring appends a count. With this padding, shards begin at a block, and settings of another length fit too.
+            # Pad so that each shard starts at a block boundary, allowing for the count that the ring appends. The padding also lets
+            # settings of a slightly different length reuse the buffers.
             padding = -(size + 1) % (FINE_BLOCK * len(self._view.members))
             vector = torch.cat([*(each.view(-1) for each in tensors), zeros(padding)])
             self._num_sums += 1

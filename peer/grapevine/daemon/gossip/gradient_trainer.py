@@ -1,4 +1,4 @@
-"""A script as the trainer of `GradientRing`. It hands over each gradient, and gets the reduced gradients of the log.
+"""Adapts a script as the trainer of `GradientRing`: the script submits each gradient, and reads reduced gradients from the log.
 
 Only the script has the current weights. The daemon's model is that of the state which the script has saved last. A snapshot has this state
 and the reduced gradients after it. All methods that use vectors run through `RoundRunner.off_loop`.
@@ -24,7 +24,7 @@ from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.protocols.gossip.algorithm import zeros
 from grapevine.training.trainer import ChunkEvent
 
-#: A gradient is dropped if the others have made more steps since its weights.
+#: A gradient is dropped if the cluster is at least this many steps ahead of it.
 MAX_STALENESS: Final = 4
 
 
@@ -34,8 +34,8 @@ class CommonOptimizer(ScriptOptimizer):
     Attributes:
         moments: The packed state that all optimizers have after the reduced gradient `key`.
         is_new: Whether the script has yet to load it.
-        copied: The last reduced gradient that has come with it.
-        made: The steps that the script has made or skipped.
+        copied: The key of the newest reduced gradient that was copied along with this state.
+        made: The number of steps that the script ran or skipped.
     """
 
     def __init__(self, names: str, pending: AccumulatedGradients, log: SumLog) -> None:
@@ -52,13 +52,16 @@ class CommonOptimizer(ScriptOptimizer):
         return super().state_dict() | {"key": [*self.key], "moments": self.moments, **log}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """A snapshot of a script that mixes models has only the optimizers of its peer, and `seek` follows."""
+        """Load the optimizer state and the gradient log from a snapshot. Raises ValueError.
+
+        A snapshot from a run that averaged models has only its own peer's optimizer state. A later `seek` then sets the position.
+        """
         match saved.get("key", [0, AFTER]), saved.get("moments"), saved.get("sums", []), saved.get("frozen at", 0):
             case [int(step), int(index)], (None | Tensor(dtype=torch.uint8)) as moments, list(sums), int(frozen_at):
                 entries = [read_entry(each, self._pending.sizes) for each in sums]
             case _:
                 raise ValueError("the state of the script is invalid")
-        # the script would spend its batches on old reduced gradients
+        # Reject a state that would make the script waste its batches on replaying old gradients.
         if entries and step < self.made <= entries[-1].key[0]:
             raise ValueError("its script is behind this one")
         super().load_state_dict(saved)
@@ -74,11 +77,9 @@ class CommonOptimizer(ScriptOptimizer):
 class GradientTrainer(ScriptTrainer):
     """Passes gradients between a script and the ring all-reduce.
 
-    Args:
-        model: [d] Shared with the script.
-
     Attributes:
-        is_awaited: Returns whether it waits for the reduced gradient of the open round.
+        model: The model vector [d], in memory shared with the script.
+        is_awaited: Returns whether the script is waiting for the current round's reduced gradient.
     """
 
     local_optimizer: CommonOptimizer
@@ -88,11 +89,11 @@ class GradientTrainer(ScriptTrainer):
         self._slots, self._flags = map_slots(Path(model.gradient_path), model.shapes)
         self.model, self.pending, self.log = vector, AccumulatedGradients([*map(len, self._slots)]), SumLog(len(vector))
         self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
-        self.had_other_model = False  # than the common one at the end of a loop
+        self.had_other_model = False  # whether its model differed from the common one at the end of a loop
         self.is_awaited: Callable[[], bool] = lambda: False
 
     def hand_over(self, moved: StepsReport, offer: GradientReady) -> list[int]:
-        """Add the gradient of the script to those for the next all-reduce. Return its slots."""
+        """Accumulate the script's gradient for the next all-reduce, unless it is too stale. Return its slots."""
         flags, log, saved = self._flags.tolist(), self.log, self.local_optimizer
         slots = [slot for slot, flag in enumerate(flags) if flag]
         saved.made = moved.steps

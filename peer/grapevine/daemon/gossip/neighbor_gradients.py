@@ -24,7 +24,7 @@ KEPT_ROUNDS: Final = 4
 
 @dataclass(slots=True)
 class _Received:
-    """One slot of a neighbour.
+    """A neighbour's gradient for one parameter.
 
     Attributes:
         edge: The weight of this neighbour in the mixing matrix of that round.
@@ -40,11 +40,10 @@ class _Received:
 class NeighborGradients:
     """Buffers the gradients that are exchanged with neighbours.
 
-    With non-IID data, a step without a neighbour is biased. With common data, a repeated gradient only adds noise.
-
     Args:
-        sizes: The sizes of the slots.
-        reuses: Whether a gradient counts in each step until a newer one arrives, and not only once.
+        sizes: The number of elements of each parameter.
+        reuses: Whether to reuse a neighbour's gradient in each step until a newer one arrives. With non-IID data, a step without it would
+            be biased. With IID data, repeating it only adds noise.
     """
 
     def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
@@ -55,14 +54,14 @@ class NeighborGradients:
         """Add a gradient of the script to the next payload.
 
         Args:
-            flags: One value for each slot, which is 0 if its `.grad` is None.
+            flags: For each slot: PRESENT, ABSENT if its `.grad` is None, or 0 if its optimizer takes no step.
         """
         for slot, flag in enumerate(flags):
             if flag:
                 self._own.add(slot, slots[slot], weight, is_present=flag == PRESENT)
 
     def exchange(self, round: int, neighbors: Collection[int]) -> Exchange:
-        """Return the exchange of the gradients since the last round. It follows that of the models."""
+        """Return the exchange that sends the gradients accumulated since the last round. It runs after the exchange of models."""
         self._received = [
             {j: each for j, each in slot.items() if 0 <= round - each.round < KEPT_ROUNDS} for slot in self._received
         ]
@@ -71,7 +70,7 @@ class NeighborGradients:
         payload = torch.empty(len(head) + self._wire.num_bytes(len(own.values)), dtype=torch.uint8)
         payload[: len(head)] = head
         self._wire.encode(own.values, payload[len(head) :])
-        buffers = {j: torch.empty_like(payload) for j in neighbors}  # those of the host still have the models
+        buffers = {j: torch.empty_like(payload) for j in neighbors}  # the default buffers still hold the models
         return Exchange.swap(neighbors, payload, phase=1)._replace(atomic=False, buffers=buffers)
 
     def receive(self, round: int, neighbor: int, edge: float, payload: Tensor) -> bool:
@@ -89,12 +88,12 @@ class NeighborGradients:
         return True
 
     def mix_(self, slots: Sequence[Tensor], flags: list[float], weight: float) -> None:
-        """Replace a gradient of the script and its flags by the weighted mean with those of the neighbours."""
+        """Average the script's gradient with those of the neighbours, in place, and update `flags`."""
         for slot, received in enumerate(self._received):
             if not (flags[slot] and received):
                 continue
             others = [received[j] for j in sorted(received)]
-            # The weights of MATCHA, and those of several rounds, can leave nothing for the own gradient.
+            # Cap the mixing weights. With MATCHA, or with gradients from several rounds, they could leave no weight for the local gradient.
             edges = [min(each.edge, 1 / (1 + len(others))) for each in others]
             total = (1 - sum(edges)) * weight
             for each, edge in zip(others, edges, strict=True):

@@ -27,7 +27,7 @@ from grapevine.wire.compression import wire_format
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import RoundPlan
 
-#: Without a barrier, a round waits this many seconds for the step of the optimizer. A later one counts in the next round.
+#: Without a barrier, a round waits this many seconds for the optimizer step. A slower step counts towards the next round.
 STEP_SECONDS: Final = 1.0
 
 
@@ -35,7 +35,7 @@ class NeighborTrainer(ScriptTrainer):
     """A script trainer that also mixes its gradients with those of its neighbours.
 
     Attributes:
-        waiting: The weight of the gradient with which the script waits for the exchange of this round, or 0.
+        waiting: The weight of the script's gradient while the script waits for this round's exchange; otherwise 0.
     """
 
     def __init__(self, vector: Tensor, model: PhaseModel, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
@@ -53,7 +53,7 @@ class NeighborTrainer(ScriptTrainer):
         self._has_exchanged = self._awaits_step = False
 
     def hand_over(self, request: MixGradient) -> None:
-        """Take the gradient of the script. Replace it by the mean at once, unless it finishes the batch of the open round."""
+        """Queue the script's gradient for sending, and mix it. If it completes the current round's batch, mix it after the exchange."""
         weight = request.samples if self._counts_samples else 1.0
         self.gradients.add(self._slots, self._flags.tolist(), weight)
         if request.is_first and self.is_open and request.opened == self.opened and not self._has_exchanged:
@@ -88,7 +88,7 @@ class NeighborTrainer(ScriptTrainer):
 
 
 class NeighborRounds(GossipAlgorithm):
-    """The two algorithms differ only in the plans of their rounds."""
+    """Runs D-PSGD or MATCHA with gradient mixing. The two algorithms differ only in their round plans."""
 
     sends_after_close = False
 
@@ -100,7 +100,10 @@ class NeighborRounds(GossipAlgorithm):
         self._awaits_sites = False
 
     def waits_whole_round_for(self, peer: int) -> bool:
-        """A large site sends its gradient much later than a small one. Its own closing policy limits that time."""
+        """Return whether to extend the exchange's timeout, as is needed for the gradients of federated sites.
+
+        A large site sends its gradient much later than a small one. Its own closing policy bounds that delay.
+        """
         return self._awaits_sites
 
     def round(self, plan: RoundPlan) -> RoundGenerator:

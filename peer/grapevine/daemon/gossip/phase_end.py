@@ -1,4 +1,4 @@
-"""Ends a phase of a script with gossip: it finds the peers that go on to the next one, or compares the final models."""
+"""Ends a training phase of a gossip script: finds the peers that continue with the next phase, or compares the final models."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class PhaseEnd:
     """Coordinates the end of a phase with the other peers.
 
     Attributes:
-        ended: The message of the script, if it has the mean model.
+        ended: The script's `LoopEnded` message, once it finished with the mean model.
         num_next: How many peers begin the next phase.
     """
 

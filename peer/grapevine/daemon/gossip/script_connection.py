@@ -24,8 +24,8 @@ class ScriptConnection:
     """Reads the messages of a script on the event loop.
 
     Attributes:
-        on_advanced: Gets its progress.
-        on_saved: Gets the state of its optimizers or None, and the number of its steps.
+        on_advanced: Called with each progress report.
+        on_saved: Called with the script's packed optimizer state (or None) and its step count.
         was_interrupted: Whether it has sent `Interrupt`.
     """
 
@@ -37,7 +37,7 @@ class ScriptConnection:
         self.on_ended: Callable[[LoopEnded], object] = lambda ended: None
         self.closed = asyncio.Event()
         self._socket = ScriptSocket(connection)
-        self._requests: asyncio.Queue[Message | None] = asyncio.Queue()  # it waits for the reply to each
+        self._requests: asyncio.Queue[Message | None] = asyncio.Queue()  # messages that need a reply
         self._socket.listen(ENCODING.decode, self._receive, self._close)
 
     @property

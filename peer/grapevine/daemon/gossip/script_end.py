@@ -1,7 +1,9 @@
-"""Ends the training loops of all scripts with the same model. The peer with the lowest id calculates the mean when `Ending` says so.
+"""Gives all scripts the same model at the end of a training loop.
 
-It publishes the checksum in its record. Another peer has the mean if the pieces that it has received, or its own model, have this checksum.
-Otherwise it fetches the mean from a neighbour."""
+When `Ending` decides that the loop is over, one peer, usually the one with the lowest id, computes the mean and publishes its checksum.
+Each other peer compares this checksum with the pieces that it received, or with its own model. On a mismatch, it fetches the mean from a
+neighbour.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +26,9 @@ from grapevine.protocols.gossip.scripts.lockstep import LEAD
 
 #: The pause between two checks of the records.
 CHECK_SECONDS: Final = 0.05
-#: A peer waits at most this many seconds, plus a typical round, until it has finished the last round of the others.
+#: How long a peer waits to complete the others' last round, in seconds, in addition to the duration of a typical round.
 ROUND_SECONDS: Final = 2.0
-#: A script that has ended waits at most this long for the next step of another one, which may evaluate its model meanwhile.
+#: How long a finished script waits for another script's next step. The other one may be running an evaluation.
 STUCK_SECONDS: Final = 3600.0
 
 
@@ -45,7 +47,7 @@ class ScriptEnd:
         publish: Changes fields in this peer's `LoopProgress`.
 
     Attributes:
-        of_script: If the scripts exchange gradients, the vector into which this one writes its model at the end of a loop.
+        of_script: With gradient all-reduce: the vector to which the script writes its model at the end of a loop.
     """
 
     def __init__(
@@ -79,7 +81,7 @@ class ScriptEnd:
         return self._control.coordination.members.own.loop
 
     async def run(self) -> None:
-        """Get each mean. Never returns."""
+        """Compute or fetch the mean model whenever a training loop ends. Never returns."""
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             others, number = other_loops(self._control), self._own.mean + 1
@@ -87,7 +89,7 @@ class ScriptEnd:
             is_due = self._ending.is_due(number, loops, self._runner.totals.typical_round_seconds, self._events.time())
             round = max((each.round for each in loops if each.num_ended >= number), default=0)
             if max(each.mean for each in loops) >= number:
-                # A site that was cut off ends no other one.
+                # A site that finished while it was disconnected must not end the training of the others.
                 if self._own.num_ended >= number or self._own.is_skipping or not self._has_own_data:
                     await self._follow(others, round)
             elif is_due and self._leader(number, others) == self._control.peer:
@@ -96,9 +98,11 @@ class ScriptEnd:
                 self._adopt(number, mean, await asyncio.to_thread(checksum, mean), max(each.steps for each in loops))
 
     def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int:
-        """Scripts that exchange gradients take the model of one that has ended: the newest, without the few steps that lack a site.
+        """Return the peer that supplies the final model of training loop `number`: by default, the one with the lowest id.
 
-        The steps of a site with --keep-training always count."""
+        With gradient all-reduce, it is the finished script with the newest model, not counting the last few steps that lack a site's data.
+        The steps of a site with --keep-training always count.
+        """
         loops = {**others, self._control.peer: self._own}
         ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
         if self.of_script is None or not ended:
@@ -125,7 +129,10 @@ class ScriptEnd:
         self._adopt(newest.mean, mean, newest.checksum, newest.began)
 
     async def _read(self, place: slice, round: int) -> Tensor:
-        """Rounds go on while a straggler runs steps, so a piece must not be read during the mixing."""
+        """Return a copy of a slice of the model, after `round` rounds if possible.
+
+        Rounds continue while a straggler trains, so the lock is needed to avoid reading during the mixing.
+        """
         master = self._runner.master
 
         def copy() -> Tensor:
@@ -159,7 +166,7 @@ class ScriptEnd:
             await asyncio.sleep(CHECK_SECONDS)
 
     async def wait_until_needless(self) -> None:
-        """Wait until all other peers have the last mean of this one, at most `--round-timeout`."""
+        """Wait until all other peers have this peer's latest mean model, for at most `--round-timeout`."""
         until = self._events.time() + self._timeout
         while self._events.time() < until:
             if all(each.mean >= self._own.mean for each in other_loops(self._control).values()):

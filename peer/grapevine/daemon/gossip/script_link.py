@@ -1,8 +1,7 @@
 """Connects a script (grapevine/script/gossip) with the rounds of its peer.
 
-The script sends `StepsReport`, and waits for `MixedModel`.
-It gets this reply at once, unless it has made all steps of the round or has left its
-training loop. `ReportRequest` makes it report after its current step.
+The script sends `StepsReport`, and waits for `MixedModel`. The reply is immediate, unless the script finished all steps of the round or
+left its training loop. `ReportRequest` asks it to report after its current step.
 """
 
 from __future__ import annotations
@@ -41,19 +40,20 @@ log = logging.getLogger("grapevine.peer")
 
 #: The peer updates its `LoopProgress` this many times between two periodic records.
 UPDATES: Final = 5
-#: A snapshot waits this many seconds for the state of a script that computes, and of one that waits. Then it uses the last state.
+#: How long a snapshot waits for the script's state if the script is computing, and if it is waiting for the daemon. After that, the
+#: previously saved state is used.
 STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
-#: Without common rounds, a peer whose script runs no steps ends a round after this many seconds, so that its model follows the others.
+#: In asynchronous algorithms, a peer with an idle script ends each round after this many seconds, to keep its model up to date.
 IDLE_SECONDS: Final = 0.1
-#: The step of a site is assumed to take this long until it is measured. A round may take this many seconds more, because the processor is
-#: busy.
+#: A site's assumed step time until it is measured, and the slack per round for a busy CPU.
 FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
-#: On a graph, a site applies its weighted steps to its own model, as if it had a larger learning rate. So their weight is limited.
+#: The maximum weight of a site's update in neighbour averaging. The site applies the weighted update to its own model, so the weight acts
+#: like a larger learning rate.
 MAX_OWN_WEIGHT: Final = 2.0
 
 
 def as_file(packed: Tensor | None) -> str:
-    """Return the name of a new file with a state for the script, if there is one."""
+    """Write a packed state to a temporary file for the script, and return its path. Return "" for None."""
     if packed is None:
         return ""
     (path := make_file()).write_bytes(packed.numpy().data)
@@ -67,8 +67,8 @@ class ScriptLink:
         is_stopped: Returns whether the user has stopped the script.
 
     Attributes:
-        last: Its last report.
-        share: Its shard of the batches.
+        last: The script's latest report.
+        share: The script's shard of each batch.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class ScriptLink:
 
     @property
     def is_skipping(self) -> bool:
-        """Whether the script is before the position at which this peer has joined, or the others have ended its loop."""
+        """Whether the script is fast-forwarding: it has not reached the step at which this peer joined, or the others ended its loop."""
         return self.last.steps < self._trainer.steps or self._is_over
 
     @property
@@ -105,7 +105,7 @@ class ScriptLink:
 
     @property
     def round_seconds(self) -> float:
-        """How long a site usually needs for its part of a round; 0 with common data."""
+        """This site's expected compute time per round; 0 if all peers have the same data."""
         num_steps = self._host.config.local_steps
         return self._is_site * (num_steps * (self._pacing.step_seconds or FIRST_STEP_SECONDS) + JITTER_SECONDS)
 
@@ -205,10 +205,10 @@ class ScriptLink:
         weight = 1.0
         if config.weighting == "samples" and self._is_site:
             weight = self._site_weight()
-        elif config.weighting == "samples":  # the weights of all peers together must be their number
+        elif config.weighting == "samples":  # the weights of all peers must sum to the number of peers
             num_peers = 1 + len(other_loops(self._host.control))
             weight = num_peers * (moved.fraction if moved.fraction < 1 else 1 / self.share.num_machines)
-            # A mean over all peers can take any weights. A peer that applies its own displacement would get a larger learning rate.
+            # A global average allows any weights. If a peer applies its own update, a weight above 1 would raise its learning rate.
             weight = weight if self._host.parts.algorithm.sums_gradients else min(weight, 1.0)
 
         def add() -> bool:
@@ -222,7 +222,7 @@ class ScriptLink:
         return displacement_weight(self.progress, other_loops(self._host.control), limit, self._host.config.local_steps)
 
     async def _wait_for_round(self, before: int) -> int:
-        """Give the script the model of a round after this one. Return the number of rounds opened so far, or 0 if the loop is over."""
+        """Wait for a round after `before`, and give the script its model. Return the trainer's `opened`, or 0 if the loop is over."""
         trainer = self._trainer
 
         def give() -> int:
@@ -253,7 +253,10 @@ class ScriptLink:
         return MixedModel(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
 
     def _with_state(self, reply: MixedModel) -> MixedModel:
-        """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""
+        """Attach the optimizer state from a snapshot to a reply.
+
+        A script that was in the middle of a step saved its state after that step, so the position may advance.
+        """
         saved = self._trainer.local_optimizer
         if saved.state is not None and reply.position:
             self._trainer.seek(max(self._trainer.steps, saved.steps))
@@ -262,13 +265,13 @@ class ScriptLink:
         return reply._replace(num_stepped=num_stepped if position == reply.position else 0, began_at=saved.began_at)
 
     def _divide(self, others: Mapping[int, LoopProgress]) -> float:
-        """Update `share`. Return this peer's fraction of all samples, if the peers have different batches."""
+        """Resize this peer's shard from the measured speeds. Return its fraction of all samples if peers have different batches."""
         moved = self.last
         if not self._pacing.speed:
             self._publish()
         speeds, peer = self._pacing.speeds(others), self._host.peer
         part = self._pacing.part(speeds, 0 if self._is_site else moved.batch_size, moved.min_samples)
-        if not (moved.batch_size or self._is_site):  # where it begins to read whole batches
+        if not (moved.batch_size or self._is_site):  # batches are not sharded, so only choose a starting offset
             part = ShardRange([*speeds].index(peer) / len(speeds), 1.0)
         fastest = max(speeds.values())
         lacking = len(speeds) - sum(speeds.values()) / fastest
@@ -279,14 +282,17 @@ class ScriptLink:
         return work[peer] / sum(work.values())
 
     def see_records(self) -> None:
-        """Call this when the record of another peer has changed."""
+        """Update the step at which this site must stop. Call this when another peer's membership record changes."""
         if self._is_site and not self.last.keeps_training:
             self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._host.control))
 
     # the rounds
 
     def _is_idle(self) -> bool:
-        """Return whether the script runs no steps, and the round should end. Only its last steps may end the rounds of the others."""
+        """Return whether the round should end because the script is not training.
+
+        An idle peer only follows the rounds of the others. It may end a round on its own only to deliver its script's final steps.
+        """
         host = self._host
         if self._is_between_loops and self._trainer.has_steps:
             return True
@@ -343,17 +349,17 @@ class ScriptLink:
     # the state of the optimizers
 
     async def optimizer_state(self, is_own: bool) -> Callable[[], dict[str, Any]]:
-        """Return a function for what a snapshot contains of the script.
+        """Request the script's current state if needed, and return a function that builds the snapshot's optimizer entry.
 
         Args:
-            is_own: Whether it stays on this peer.
+            is_own: Whether the snapshot is a local checkpoint, and is not sent to another peer.
         """
         if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
             await self._request_state()
         return partial(self._state_for, is_own)
 
     def _state_for(self, is_own: bool) -> dict[str, Any]:
-        """The moments of a site's own gradients are statistics of its data, and so can its buffers be."""
+        """Return a snapshot's optimizer entry. A site never sends its local state, whose moments and buffers can reveal its data."""
         state = self._trainer.local_optimizer.state_dict()
         return state | {"state": None} if self._is_site and not is_own else state
 

@@ -1,4 +1,4 @@
-"""What the daemons of scripts with gossip request from each other before a phase. It needs no link, and so no common model."""
+"""The RPCs between the daemons of gossip scripts before a training phase. They need no link, so the models need not match."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from grapevine.wire.encoding import Encoding, Number
 
 
 class ListFrozen(NamedTuple):
-    """Return the checksums of the frozen weights."""
+    """Requests the checksums of the frozen weights."""
 
 
 class SendFrozen(NamedTuple):
-    """Return the frozen weights at these indices of the list."""
+    """Requests the frozen weights at these indices of the checksum list."""
 
     numbers: tuple[Number, ...]
 
 
 class SendPhase(NamedTuple):
-    """Return the final vector of an earlier phase, followed by its number of steps."""
+    """Requests the final model vector of an earlier phase, followed by its step count."""
 
     phase: Number
     fingerprint: str
 
 
 class Absent(NamedTuple):
-    """A script has ended before its first step.
+    """Reports that a script exited before its first step.
 
     Attributes:
         name: A human-readable name.

@@ -1,9 +1,10 @@
-"""A script as the trainer of a gossip algorithm. Like a task with local steps, it returns a displacement in each round.
+"""Adapts a script as the trainer of a gossip algorithm. Each round yields a displacement: the change of the weights in its local steps.
 
 The script writes its model into a shared vector, and waits until the daemon has read it. So a round can close at any time, with the steps
 that the script has reported. Later ones count in the next round. When a round has opened, the script finds the mixed model in the vector.
 
-All methods that use vectors run through `RoundRunner.off_loop`, one after the other."""
+All methods that use vectors run through `RoundRunner.off_loop`, one after the other.
+"""
 
 from __future__ import annotations
 
@@ -43,16 +44,16 @@ class ScriptTrainer:
     """Turns a script's local steps into one model displacement per round.
 
     Args:
-        vector: [d] Shared with the script.
-        notify: Gets an event for each report.
+        vector: The model vector [d], in memory shared with the script.
+        notify: Called with an event for each report.
 
     Attributes:
         opened: How many rounds have opened.
         steps: How many steps the script has run or skipped. `position` counts those in closed rounds.
         wants_model: Whether the script waits for the next round. `open` then gives it the model, and clears this.
         is_idle: Returns whether the round need not wait for the script.
-        on_change: Called from any thread when a round opens or drains.
-        last_step: Later steps must not count, because another site has ended there.
+        on_change: Called from any thread when a round opens, or starts waiting for the script's current step.
+        last_step: The step at which another site finished, if any. Later steps are discarded.
     """
 
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
@@ -75,7 +76,7 @@ class ScriptTrainer:
     # for the script
 
     def add(self, moved: StepsReport, weight: float, *, is_last: bool) -> bool:
-        """Add the change of the script's model, multiplied by a weight. Return False if it is not finite; the script then needs a model.
+        """Accumulate the weighted change of the script's model. Return False if it is not finite; the script must then reload the model.
 
         Args:
             is_last: Whether the script has made all steps of the open round.
@@ -115,8 +116,11 @@ class ScriptTrainer:
         return bool(self._pending.staleness)
 
     def give(self, model: Tensor | None = None) -> int:
-        """Write a model [d] into the vector: by default that of the open round, with the pending steps. Return `opened`, or 0 if there is
-        no such round."""
+        """Write a model [d] to the script's vector: by default, the current round's model plus the pending local updates.
+
+        Returns:
+            `opened`, or 0 if no model was given and no round is open.
+        """
         if model is not None:
             self._vector.copy_(model)
         elif not self.is_open:
@@ -155,7 +159,7 @@ class ScriptTrainer:
         return Accumulated(zeros(0), done.samples, len(staleness), done.loss_sum, staleness, reason, self._back)
 
     def hold(self) -> bool:
-        """Let the script report after its current step, and return whether it makes one."""
+        """Ask the script to report after its current step. Return whether a step is in progress."""
         self.in_flight = self.is_computing and not self.is_full
         self.on_change()
         return self.in_flight
@@ -180,7 +184,7 @@ class ScriptTrainer:
         self._began_at = time.monotonic()
 
     def start(self) -> None:
-        """The script runs already."""
+        """Do nothing, because the script is already running."""
 
     def stop(self, timeout: float) -> bool:
         self._samples["abandoned"] += self._pending.samples

@@ -1,4 +1,4 @@
-"""Passes the records of a run with private data to `MissingSites`, for the summary, the page and the metrics."""
+"""Feeds the progress of federated sites to `MissingSites`, for the summary, the web page and the metrics."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from grapevine.members.script_status import representative
 from grapevine.options.config import Config
 from grapevine.protocols.gossip.scripts.missing_sites import MissingSites
 
-#: The steps of a site reach all peers within this many intervals between two periodic records.
+#: A site's step count reaches all peers within this many heartbeat intervals.
 STALE_INTERVALS: Final = 5
 
 
@@ -45,7 +45,7 @@ class SiteWatch:
     def update(self) -> None:
         link = self._link
         own = link.progress._replace(steps=self._trainer.steps, is_skipping=link.is_skipping)
-        if own.mean < own.num_ended + (not link.has_ended) or not own.mean:  # otherwise, its loop has its mean already
+        if own.mean < own.num_ended + (not link.has_ended) or not own.mean:  # the loop's final average is still to come
             loops = {**other_loops(self._control), self._control.peer: own}
             self._missing.update(loops, asyncio.get_running_loop().time())
             self._missing.compare(self._of_oldest())

@@ -1,4 +1,4 @@
-"""Copies the state of another peer for a script that has missed reduced gradients of its `GradientRing`, or has other weights."""
+"""Resynchronizes a script from another peer after it missed reduced gradients of its `GradientRing`, or its weights diverged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class StateCopy:
     """Retries copying another peer's state between rounds.
 
     Args:
-        timeout: For all attempts together, in seconds. They can fail for as long as the script of the other peer validates.
+        timeout: The total time for all attempts, in seconds. They can keep failing while the other peer's script runs a validation.
     """
 
     def __init__(self, ring: GradientRing, snapshots: Snapshots, timeout: float) -> None:

@@ -28,12 +28,12 @@ from grapevine.transport.base import ExchangeKey, Transport
 
 log = logging.getLogger("grapevine.peer")
 
-#: States use the last phase of a step, after all exchanges of gradients.
+#: The exchange phase for state transfers. It sorts after all gradient exchanges of the same step.
 STATE_PHASE: Final = 1 << 30
 #: The final state is sent after the exchanges of all steps.
 FINAL_STATE: Final = Origin(1 << 52)
 SEND_STATE: Final = "send the state"
-#: After the end of the training, a peer waits this many seconds for others that need its final state. It checks this after each pause.
+#: How long a finished peer waits for others that need its final state, and the polling interval, in seconds.
 FINAL_SECONDS: Final = 60.0
 FINAL_PAUSE_SECONDS: Final = 0.02
 
@@ -154,7 +154,7 @@ class StepDriver:
         self._handle()
 
     async def wait_until_needless(self) -> None:
-        """After the end: wait until no other peer needs the final state of this one. A copy that has begun has its own deadline."""
+        """Wait until no other peer needs this peer's final state, for up to FINAL_SECONDS. A running transfer has its own deadline."""
         until = self.now + FINAL_SECONDS
         while self.steps.is_needed and (self.now < until or self._sending):  # noqa: ASYNC110
             await asyncio.sleep(FINAL_PAUSE_SECONDS)
@@ -266,7 +266,7 @@ class StepDriver:
             log.error("peer %d can't %s", self.steps.slot, task.get_name(), exc_info=error)
             self._loop.handle(Failed(f"the Grapevine daemon of this loop can't {task.get_name()}: {error}", False))
 
-    # states
+    # state transfer
 
     async def _send_state(self, state: Tensor, machines: tuple[int, ...], origin: Origin) -> None:
         for machine in machines:

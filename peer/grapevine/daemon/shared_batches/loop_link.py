@@ -50,10 +50,10 @@ from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.
 INLINE_ELEMENTS: Final = 1 << 18
-#: If no other peer participates, the loop runs steps for this many seconds without this process.
+#: Without other peers, the loop trains for this many seconds at a time without contacting the daemon.
 ALONE_SECONDS: Final = 0.25
-#: A loop that has skipped steps lacks those that the others made meanwhile. They wait while it skips these too, but only if its last
-#: skip took at most this many seconds, plus this many times the transfer of the state.
+#: While a loop fast-forwards, the others get ahead again. They pause to let it catch up, but only if its last fast-forward took at most
+#: SHORT_SKIP_SECONDS plus SHORT_SKIP_TRANSFERS times the duration of the state transfer.
 SHORT_SKIP_SECONDS: Final = 5.0
 SHORT_SKIP_TRANSFERS: Final = 3
 
@@ -73,18 +73,20 @@ class Work:
 
 
 class LoopLink:
-    """The training loop of a peer, in another process. All methods run on the event loop.
+    """The daemon's proxy for a training loop in another process. All methods run on the event loop.
 
     Args:
         on_finished: Called when the loop has ended, with whether it has ended normally.
 
     Attributes:
-        stepping, checkpoints: Set them before `run`.
+        stepping: The protocol's driver. Set it before `run`.
+        checkpoints: Set it before `run` to enable checkpoints.
         is_complete: This or another peer has completed the training.
         was_interrupted: The loop has sent `Interrupt`.
         is_stopped: Returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
-        on_advanced: Gets the reports of the loop about its progress.
-        total, new: Its work since the start, and since `take_new`.
+        on_advanced: Called with each progress report.
+        total: The loop's work since the start.
+        new: Its work since the last `take_new`.
     """
 
     stepping: StepDriver

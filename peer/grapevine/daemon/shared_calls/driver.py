@@ -62,7 +62,7 @@ class CallDriver:
     All public methods run on the event loop.
 
     Args:
-        member: The protocol state peer.
+        member: The protocol's state machine.
         transport: The connections to other peers.
         neighbors: The drivers of this daemon by peer id, which are reached without the network. This driver adds itself.
         addresses: The addresses of all peers.

@@ -13,7 +13,10 @@ HEAD_START_SECONDS: Final = 1.25
 
 
 class Fallback:
-    """The rule for one peer. Of two peers, the one with the higher id waits twice as long, so that they rarely both connect."""
+    """Schedules one peer's connection attempts through forwarders.
+
+    Of two peers, the one with the higher id waits twice as long, so that they rarely both connect.
+    """
 
     def __init__(self, peer: int) -> None:
         self._peer = peer

@@ -24,7 +24,7 @@ from grapevine.wire import gossip_pb2 as wire
 #: A full mesh of 32 peers needs 496 tunnels.
 MAX_TUNNELS: Final = 1024
 MAX_REGISTRATIONS: Final = 2048
-#: The calls that a forwarder can have open at the same time.
+#: The maximum number of concurrent gRPC calls at a forwarder.
 MAX_CALLS: Final = 2 * MAX_TUNNELS + MAX_REGISTRATIONS
 #: How long a peer may take to read an update, or to open its end of a tunnel.
 ACCEPT_SECONDS: Final = 10.0
@@ -51,7 +51,7 @@ class Forwarder:
 
     Args:
         on_refused: Called with a message for each request that is not allowed.
-        run: The only run whose peers may register; None: that of the first peer, until all have left.
+        run: The only run whose peers may register. If None, the first peer determines the run, until all peers have left.
         peer: The id of the peer that forwards; None for a standalone forwarder.
 
     Attributes:

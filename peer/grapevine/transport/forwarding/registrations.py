@@ -31,7 +31,7 @@ from grapevine.wire import gossip_pb2 as wire
 
 #: A peer registers at this many members, besides the addresses that the user has given.
 MAX_FORWARDERS: Final = 8
-#: The pause after a failed attempt. For members, it grows with each failure.
+#: The delay before a failed registration is retried. If the forwarder is a peer, the delay grows with each failure.
 RETRY_SECONDS: Final = 0.25
 MAX_RETRY_SECONDS: Final = 10.0
 
@@ -106,7 +106,7 @@ class Registrations:
         return [each for each in found if not is_local(each.forwarder)] or found
 
     def renew(self, now: float) -> None:
-        """Start the attempts that are due. In a large cluster, one member of each host is enough, because they fail together."""
+        """Start the registrations that are due. In a large cluster, use one peer per host, because a host's peers fail together."""
         for address, candidate in self._given.items():
             if candidate.task is None and candidate.retry_at <= now:
                 self._start(address, candidate)

@@ -22,7 +22,7 @@ from grapevine.transport.grpc_server import Handshakes, start_server
 from grapevine.transport.grpc_stream import Context
 from grapevine.wire import gossip_pb2 as wire
 
-#: The peers of a living run register again within this time after a restart of their forwarder. A new phase may take twice as long.
+#: After a forwarder restarts, the peers of an active run register again within this time. A phase change may take twice as long.
 RETURN_SECONDS: Final = 4.0
 #: A script that may begin a run has this long to register.
 CLAIM_SECONDS: Final = 30.0
@@ -44,7 +44,7 @@ class StandaloneForwarder(Forwarder):
         self._claimed_at = -math.inf
 
     def claim(self, now: float) -> bool:
-        """Return whether the caller may begin a run. Of several callers, only one may."""
+        """Try to reserve the right to begin a new run, and return whether that succeeded. Only one of several callers gets it."""
         is_claimed = self.vacated_at < self._claimed_at and now < self._claimed_at + CLAIM_SECONDS
         if self.peers or is_claimed or now < max(self._opens_at, self.vacated_at + 2 * RETURN_SECONDS):
             return False
