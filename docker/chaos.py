@@ -130,8 +130,7 @@ class Engine:
         return json.loads(content) if content.startswith((b"{", b"[")) else content
 
     def peers(self, project: str) -> dict[int, str]:
-        """Return the container of each peer in a compose project, including stopped ones. The keys are the numbers of the peers, and the
-        values are the ids of the containers."""
+        """Return the container id of each peer in a compose project, by peer id. Stopped containers are included."""
         label = json.dumps({"label": [f"com.docker.compose.project={project}", "com.docker.compose.oneoff=False"]})
         containers = self._request("GET", f"/containers/json?all=1&filters={urllib.parse.quote(label)}")
         labels = {container["Id"]: container["Labels"] for container in containers}

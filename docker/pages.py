@@ -1,4 +1,4 @@
-"""Forwards one port of the host to the web page of each peer, so that its address stays the same when its container restarts.
+"""Forwards a host port to each peer's web page, so that its URL survives container restarts.
 
     pages.py FIRST-LAST NAME ...
 

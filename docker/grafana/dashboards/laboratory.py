@@ -9,7 +9,7 @@ from dashboards.panels import FULL, QUARTER, THIRD, Query, label_table, time_ser
 from dashboards.promql import applied_samples, idle, mean, quantile, rate, share
 
 SELECTOR = 'run=~"$runs"'
-#: The time that the user has selected. The tables show the last value in this time. So they also show runs that have ended.
+#: The selected time range. Tables show the last value in it, so they include finished runs.
 SHOWN = "[$__range]"
 
 

@@ -5,7 +5,7 @@ In all functions, `selector` holds label matchers such as `run="a",peer="0"`, an
 
 from __future__ import annotations
 
-#: The time over which rates are computed. Grafana chooses at least four scrapes, and more when a panel shows a long time.
+#: The window for rates. Grafana chooses at least four scrape intervals, and more for long time ranges.
 RATE = "[$__rate_interval]"
 
 

@@ -17,7 +17,7 @@ LAST_PORT: Final = 65535
 
 
 def check_address(address: str, option: str = "") -> None:
-    """Raise ConfigError if the address is not HOST:PORT. The error begins with the option, if there is one."""
+    """Raise ConfigError if the address is not HOST:PORT. The message starts with the option's name, if given."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) <= LAST_PORT:
         example = {"--announce": "203.0.113.5:7000", "--listen": "0.0.0.0:7000"}.get(option, "127.0.0.1:7000")
@@ -73,10 +73,10 @@ def is_used(host: str, port: str) -> bool:
 
 
 def address_to_listen_at(address: str) -> str:
-    """Return where a peer listens that others reach at `address`.
+    """Return the bind address for a peer that others reach at `address`.
 
-    Many systems map the name of a host to a loopback address, but only on the local host. Then others could not reach a peer that listens
-    there, so it listens at all addresses.
+    Many systems resolve their own host name to a loopback address, which other hosts can't reach. In that case, the peer listens on all
+    interfaces.
     """
     with suppress(OSError):  # the peer reports the error when it tries to listen there
         if not is_local(address) and all(is_loopback(found[0]) for _, found in _look_up(address)):
@@ -88,7 +88,7 @@ def own_host(address: str, *others: str) -> str:
     """Return the IP address at which the peer at `address` reaches the local host, without sending data.
 
     Args:
-        others: More peers of the run. If the first peer is on the local host, they decide, because they must reach this one too.
+        others: Addresses of other peers. They determine the result if `address` is on the local host, because they must reach it too.
 
     Raises:
         Fatal: If there is no route to it.
@@ -128,7 +128,7 @@ def page_address(listen: str, port: int, keyring: Keyring, page: str | None = No
     """Return the URL of the web page of a peer on the local host. If the page is protected, it contains the token for the browser.
 
     Args:
-        page: The URL without a token, if it is not that of the port.
+        page: The base URL, if it differs from the one derived from the port.
     """
     url = page or f"http://{address_here(listen, port)}/"
     return url if is_local(listen) else f"{url}?token={keyring.read_tokens()[0]}"
@@ -144,7 +144,7 @@ def page_port(first: int, number: int) -> int:
 
 
 def check_page_ports(first: int, num_peers: int) -> None:
-    """Raise ConfigError if not all peers of a command can have a port for their page."""
+    """Raise ConfigError if the port range is too small to give each peer its own web page."""
     if page_port(first, num_peers - 1) > LAST_PORT:
         raise ConfigError(
             f"--metrics-port: {num_peers} peers need {num_peers} ports from {first} on, but the last port is {LAST_PORT}; "

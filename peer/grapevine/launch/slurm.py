@@ -28,7 +28,7 @@ from grapevine.security.secret import create_secret, state_folder
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
 
-#: With these variables, Lightning and many scripts start DDP, or write no files. SLURM_JOB_ID and the numbers of cores stay.
+#: Variables to hide, because they make Lightning and many scripts start DDP or skip writing files. SLURM_JOB_ID and CPU counts are kept.
 RANKS: Final = re.compile(
     r"SLURM_(PROCID|LOCALID|NODEID|GTIDS|NTASKS.*|NPROCS|NNODES|JOB_NUM_NODES|(STEP_)?TASKS_PER_NODE|STEP_NUM_(TASKS|NODES))|PMIX?_.*"
 )
@@ -46,13 +46,14 @@ WATCH_SECONDS: Final = 2.0
 
 
 class Step(NamedTuple):
-    """A step of a job, as one of its tasks sees it.
+    """A Slurm job step, as seen by one of its tasks.
 
     Attributes:
         number: The step's id.
         restarts: How often the job was requeued.
-        task: The number of this task.
-        local, num_local: Its number on its node, and how many tasks are there.
+        task: This task's global rank.
+        local: This task's rank on its node.
+        num_local: The number of tasks on its node.
     """
 
     job: int
@@ -67,7 +68,7 @@ class Step(NamedTuple):
 
     @property
     def port(self) -> int:
-        """Jobs that share a node, and steps that run side by side, get different ports."""
+        """The rendezvous port. It differs between jobs that share a node, and between concurrent steps."""
         return PORTS[(self.job * 7 + self.number * 1009 + self.restarts * 101) % len(PORTS)]
 
     def gpus(self, visible: Gpus) -> tuple[str, ...]:
@@ -80,7 +81,7 @@ class Step(NamedTuple):
         """Return the addresses of the first nodes. The first one begins the run."""
         first, *others = (f"{_host(node)}:{port}" for node in self.nodes[:3])
         if others and address_to_listen_at(first) != first:
-            # Only here the name means a loopback address. A second task of this node would give that to the other nodes.
+            # The name resolves to loopback on this node only. A second task on this node would advertise that address to other nodes.
             with suppress(Fatal):
                 first = f"{own_host(others[0])}:{port}"
         return [first, *others]
@@ -91,7 +92,7 @@ class Step(NamedTuple):
 
 
 def find_step(variables: Mapping[str, str]) -> Step | None:
-    """Return the step of which this process is a task. None: srun has not started it, or only a shell. Raise ConfigError."""
+    """Return this process's job step, or None if srun did not start it or only started its shell. Raise ConfigError."""
     if "SLURM_STEP_NODELIST" not in variables or _is_typed(variables):
         return None
     try:
@@ -144,7 +145,7 @@ def _host(node: str) -> str:
 
 
 def hide_ranks() -> None:
-    """Let the scripts of this process run as single processes."""
+    """Remove Slurm's rank variables, so that the scripts run as single processes."""
     for name in list(filter(RANKS.fullmatch, os.environ)):
         del os.environ[name]
 
@@ -191,8 +192,10 @@ async def launch_task(
 
 
 async def _stop_if_too_late(step: Step, log: Path) -> bool:
-    """Stop this task and return True if the first one ends before this one has joined. Else a script with an early error would keep its
-    nodes for ten minutes."""
+    """Stop this task and return True if the first task exits before this one joins.
+
+    Otherwise a script that fails early would hold its nodes for ten minutes.
+    """
     while True:
         has_ended = not step.secret_file.exists()
         await asyncio.sleep(WATCH_SECONDS)

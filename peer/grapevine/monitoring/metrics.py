@@ -83,7 +83,7 @@ class MeteredPeer:
         return None if self.evaluation is None else self.evaluation.newest
 
 
-#: A number, or for each value of the labels a number. None: the metric is absent. A summary has pairs (sum of the values, their number).
+#: A metric's value, a mapping from label values to values, or None if it is absent. A summary's values are (sum, count) pairs.
 Values = float | tuple[float, int] | Mapping[Any, float | tuple[float, int]] | None
 
 
@@ -152,8 +152,7 @@ REFUSALS: Final = (
     "forwarding",
     "other",
 )
-#: The labels that every value has. Without them, values of different peers could not be told apart: Prometheus itself adds only the
-#: address, and later peers may use the same address.
+#: Labels on every series, which identify the peer. Prometheus only adds the address, which a later peer may reuse.
 EVERYWHERE: Final = {"run": "name of the run (--run)", "peer": "id of the scraped peer"}
 OPTIONS: Final = ("algorithm", "topology", "task", "closing", "in_flight", "weighting", "wire_dtype", "trainer")
 

@@ -1,9 +1,9 @@
-"""Only one process writes the results of a script. Each other one runs in a private copy of the folder, as it was when the run began.
+"""Private copies of the working folder, which ensure that only one process writes a script's results.
 
-So the rule holds for every library and child process, and needs no privilege. The copy covers the current folder, the folder of the script,
-and the absolute paths in its arguments. Everything else, and everything large, is a link to the original.
-script/file_access/redirection.py keeps Python
-from writing through such links, and to other absolute paths.
+Every other process runs in a snapshot of the folder from the start of the run. This works for any library or child process, and needs no
+privileges. The snapshot covers the working folder, the script's folder, and absolute paths in its arguments. All other paths, and large
+files, are symlinks to the originals. script/file_access/redirection.py stops Python from writing through these symlinks or to other
+absolute paths.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from typing import Final, Literal
 
 from grapevine.system.mirror import OUTSIDE, PREFIX, TREE, from_mirror, in_mirror
 
-#: A folder with more entries is a link, and so are all further folders when the copy has `MAX_ENTRIES`.
+#: A folder is symlinked instead of copied if it has more than MAX_IN_FOLDER entries, or if the copy would exceed MAX_ENTRIES.
 MAX_IN_FOLDER, MAX_ENTRIES = 1000, 5000
-#: Each folder on the way to a copied one gets a link for each of its entries, up to this many.
+#: Maximum number of entries in an ancestor of a copied folder. Each entry needs a symlink.
 MAX_LINKS: Final = 20_000
 #: The smallest files are copied, up to this total size. The others are links.
 MAX_BYTES: Final = 64 << 20
@@ -34,19 +34,20 @@ NO_FILES: Final = ("dev", "proc", "sys")
 #: SQLite would apply the journal of another process to a database that has been replaced.
 JOURNALS: Final = ("-journal", "-wal", "-shm")
 
-#: A "link" leads to the original. An "alias" is a link of the user, and leads to the copy of its target.
+#: A "link" is a symlink to the original. An "alias" is one of the user's own symlinks, and points to the copy of its target.
 Kind = Literal["folder", "file", "link", "alias"]
-#: Changes whenever a file changes: its size and its time.
+#: A file's size and modification time, used to detect changes.
 Version = tuple[int, int]
 
 
 def save_start(words: Sequence[str], archive: Path) -> None:
     """Write an archive from which private copies can be made.
 
-    Raises OSError.
-
     Args:
         words: The script and its arguments.
+
+    Raises:
+        OSError: The folder can't be archived.
     """
     kinds = _select(words) if CAN_COPY else {}
     archive.touch(0o600)  # the folder may contain the secret
@@ -72,7 +73,7 @@ def _select(words: Sequence[str]) -> dict[Path, Kind]:
     found: dict[Path, os.stat_result] = {}
     for top in (*named, *shown):
         if kinds.get(top) == "link" and top not in found:
-            # A folder is copied with all folders in it, or not at all, because `os.walk` and `rglob` follow no link on their way.
+            # Copy a folder recursively or not at all, because `os.walk` and `rglob` do not follow nested symlinks.
             limit = min(MAX_IN_FOLDER, MAX_ENTRIES - len(found))
             inside = dict(islice(_walk(top), limit + 1))
             found |= inside if len(inside) <= limit else {}
@@ -144,12 +145,13 @@ def _add(tar: tarfile.TarFile, path: Path, kind: Kind) -> None:
 class PrivateCopy:
     """A private copy of the working folder for one process.
 
-    Raises OSError.
-
     Args:
         folder: A new folder for the files of this process.
-        archive: The archive that `save_start` wrote; None: the process runs in the original folder, and only
-            script/file_access/redirection.py redirects what it writes.
+        archive: The archive from `save_start`. If None, the process runs in the original folder, and only script/file_access/redirection.py
+            redirects its writes.
+
+    Raises:
+        OSError: The copy can't be created.
     """
 
     def __init__(self, folder: Path, archive: Path | None) -> None:
@@ -172,7 +174,7 @@ class PrivateCopy:
 
     @property
     def cwd(self) -> Path | None:
-        """The current folder of the process. None: the usual one."""
+        """The working folder for the process, or None to use the original."""
         return in_mirror(self._tree, Path.cwd()) if self._is_used else None
 
     def words(self, words: Sequence[str]) -> list[str]:
@@ -186,14 +188,16 @@ class PrivateCopy:
         ]
 
     def publish(self, unsaved: Collection[str], *, has_ended: bool) -> None:
-        """Write what the process has changed to the original folders. While it runs, a file must not have changed since the last call.
+        """Copy the process's changes back to the original folders.
 
-        It deletes only files that it has written itself.
-
-        Raises OSError.
+        While the process runs, only files that are unchanged since the previous call are copied. Only files that an earlier call published
+        can be deleted.
 
         Args:
-            unsaved: The originals that must stay as they are.
+            unsaved: Paths of originals that must not be overwritten.
+
+        Raises:
+            OSError: A file can't be written.
         """
         before, self._seen = self._seen, self._versions()
         now = {self._original(path): path for path in self._seen if self._seen[path] != self._start.get(path)}

@@ -1,8 +1,8 @@
-"""Selects the peer that writes the results, among those that run the same command in the same folder.
+"""Elects the peer that writes the results when several peers run the same command in the same folder.
 
-The peers queue up with numbered files in a hidden folder, and touch them as heartbeats. That needs neither locks nor equal clocks. The
-first one writes as `python` does. The others run in private copies (private_copy.py). If all peers before it are gone, a peer publishes its
-copy as soon as it has progressed further than they did. A restarted peer is the last in the queue.
+The peers form a queue of numbered ticket files in a hidden folder, and rewrite them as heartbeats. This needs neither locks nor
+synchronized clocks. The first peer writes directly to the folder, and the others run in private copies (private_copy.py). If all its
+predecessors are gone, a peer publishes its copy once it has run more steps than they did. A restarted peer joins the end of the queue.
 """
 
 from __future__ import annotations
@@ -35,12 +35,13 @@ QUEUE, KEY_DIGITS = ".grapevine-", 12
 
 
 class Ticket(NamedTuple):
-    """The file of a peer.
+    """The contents of a peer's heartbeat file.
 
     Attributes:
-        start: The number of the peer that has begun the run, and saved the folder; -1: not yet known.
-        is_complete: It has written all results of a script that has ended normally.
-        system, pid: Identify its process.
+        start: Queue position of the peer that started the run and archived the folder, or -1 if not yet known.
+        is_complete: Whether the script succeeded and this peer wrote all its results.
+        system: Identifies the kernel boot and PID namespace in which `pid` is valid.
+        pid: The peer's process id.
     """
 
     start: int = -1
@@ -54,12 +55,13 @@ class Ticket(NamedTuple):
 class SharedFolder:
     """This peer's position in the queue of result writers.
 
-    Raises OSError.
-
     Args:
         address: The address of the first peer.
         words: The script and its arguments.
         reached: Returns the progress of this peer's script.
+
+    Raises:
+        OSError: The ticket file can't be created.
     """
 
     def __init__(self, address: str, words: Sequence[str], reached: Callable[[], ReachedStep]) -> None:
@@ -68,7 +70,7 @@ class SharedFolder:
         self._folder = Path.cwd() / f"{QUEUE}{key}"
         self._words, self._reached = words, reached
         self._ticket, self._is_publishing, self._has_failed = Ticket(), False, False
-        # For each peer: the time of its file, when this process first read that time, and whether it has seen a change.
+        # For each peer: its ticket's mtime, the local time of that heartbeat, and whether the mtime was ever seen to change.
         self._changes: dict[int, tuple[int, float, bool]] = {}
         self._tickets: dict[int, Ticket] = {}
         self._left, self._system = threading.Event(), _system()
@@ -86,7 +88,7 @@ class SharedFolder:
 
     @property
     def archive(self) -> Path:
-        """The folder as it was when the run began."""
+        """Path of the folder's snapshot from the start of the run."""
         return self._path(self._ticket.start).with_suffix(".tar")
 
     def begin(self, is_stopped: Callable[[], bool]) -> None:
@@ -110,7 +112,7 @@ class SharedFolder:
         self._ticket = Ticket(self._number)
 
     def follow(self, copy: PrivateCopy, has_ended: threading.Event, is_stopped: Callable[[], bool]) -> None:
-        """Publish a copy whenever that is the job of this peer, until its script has ended."""
+        """Until the script ends, periodically publish the private copy if this peer has taken over as the writer."""
         while not has_ended.wait(PUBLISH_SECONDS):
             if not is_stopped() and not self._alive(range(self._number)):
                 self._take_over_if_ahead(has_succeeded=False)
@@ -143,7 +145,7 @@ class SharedFolder:
         numbers = [int(path.name) for path in self._folder.glob("*") if path.name.isdecimal()]
         if self._alive(numbers):
             return
-        # A silent peer may only be paused. If it finds no queue, it takes the results as complete.
+        # A silent peer may only be paused. If the queue is gone when it resumes, it assumes that the results are complete.
         tickets = [self._tickets.get(number, Ticket()) for number in numbers]
         if all(each.has_left for each in tickets) or any(each.is_complete for each in self._of_this_run(tickets)):
             shutil.rmtree(self._folder, ignore_errors=True)
@@ -159,7 +161,7 @@ class SharedFolder:
         return True
 
     def _take_over_if_ahead(self, *, has_succeeded: bool) -> None:
-        """Begin to publish if the files of this peer are better than those that earlier peers have written."""
+        """Take over as the writer if this peer got further than its predecessors."""
         if self._is_publishing or not self._path(self._number).exists():
             return
         steps, others = self._reached().steps, self._of_this_run([*self._tickets.values()])
@@ -168,7 +170,7 @@ class SharedFolder:
             print_notice("this peer takes over writing the results, because the previous writer did not finish")
 
     def _training(self) -> dict[int, Ticket]:
-        """Return the earlier peers that may still run, without those that only end a complete run."""
+        """Return the predecessors that may still be running, except those that are only shutting down after a completed run."""
         alive = self._alive(range(self._number))
         complete = {each.start: each.steps for each in self._tickets.values() if each.is_complete}
         return {number: each for number, each in alive.items() if each.steps > complete.get(each.start, -1)}
@@ -177,7 +179,7 @@ class SharedFolder:
         return [each for each in tickets if each.start == self._ticket.start]
 
     def _alive(self, numbers: Sequence[int]) -> dict[int, Ticket]:
-        """Read the files of these peers, and return those of the ones that may still run."""
+        """Return the tickets of those given peers that may still be running."""
         alive, own = {}, _read(self._path(self._number))
         for number in numbers:
             if own is None or (found := _read(self._path(number))) is None:
@@ -222,7 +224,7 @@ def _delete_abandoned(own: Path) -> None:
 
 
 def _read(path: Path) -> tuple[int, Ticket | None] | None:
-    """Return the time and the content of a peer's file. NFS shows changes only to a process that opens the file again."""
+    """Return a ticket's mtime and contents. The file is reopened each time, because NFS only shows changes on open."""
     with suppress(OSError), path.open() as file:
         changed_at = os.fstat(file.fileno()).st_mtime_ns
         with suppress(ValueError, TypeError):

@@ -24,13 +24,13 @@ from grapevine.system.own_process import print_notice
 
 
 def temporary_name(cwd: Path) -> str:
-    """Return the name, without its number, of the temporary folder of each command that runs in `cwd`."""
+    """Return the name prefix for the temporary folders of commands that run in `cwd`."""
     return f"{PREFIX}{crc32(os.fsencode(cwd)):08x}"
 
 
 @contextmanager
 def temporary_folder() -> Iterator[str]:
-    """Yield a new folder for a command. Its name is the same in each run if possible, because caches have paths of data in their keys."""
+    """Yield a new temporary folder. Its name is stable across runs where possible, because cache keys often contain data paths."""
     name = temporary_name(Path.cwd())
     for number in count():
         with suppress(FileExistsError):
@@ -43,7 +43,7 @@ def temporary_folder() -> Iterator[str]:
 
 
 def _journal_folder(request: ClusterRequest, words: Sequence[str]) -> Path | None:
-    """Return the folder for the journals of the script's files. None: the run ends with this command, so no peer can rejoin it."""
+    """Return the folder for the script's file journals, or None if the run ends with this command and no peer can rejoin."""
     if request.checkpoint is not None:
         return Path(request.checkpoint, JOURNALS).absolute()
     if request.seed is not None:
@@ -114,7 +114,7 @@ class Workplaces:
         return True
 
     def take_over(self, number: int) -> bool:
-        """Publish the files of an additional worker if its run has ended without a site. Return whether they are now the results."""
+        """Publish a surviving worker's files if its run ended with a site missing. Return whether they were published."""
         copy = self.copies[number]
         if copy is None or not (reached := ReachedStep.load(copy.folder)).missing_sites:
             return False

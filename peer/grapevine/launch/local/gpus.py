@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
-#: For each build of torch, the variables that select GPUs. The first one that is set counts.
+#: The environment variables that select GPUs for each torch build, in order of precedence.
 VARIABLES: Final = {
     "hip": ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"),
     "xpu": ("ZE_AFFINITY_MASK",),
@@ -35,7 +35,7 @@ class Gpus(NamedTuple):
     names: tuple[str, ...] = ()
 
     def of(self, number: int, num_workers: int) -> Mapping[str, str]:
-        """Return the environment of one process. A single one may use all GPUs, for instance for a model that needs several."""
+        """Return the environment variables for one process. A lone process keeps all GPUs, for example for model parallelism."""
         return {self.variable: self.names[number % len(self.names)]} if self.names and num_workers > 1 else {}
 
     def notice(self, num_workers: int) -> str:
@@ -72,7 +72,7 @@ def find_gpus() -> Gpus:
 
 
 def torch_build() -> str | None:
-    """Return the key in VARIABLES for the installed torch. None: it supports none of these GPUs."""
+    """Return the key in VARIABLES for the installed torch, or None if it supports none of these GPUs."""
     spec = find_spec("torch")
     assert spec is not None
     version = runpy.run_path(str(Path(spec.origin or "").with_name("version.py")))
@@ -80,7 +80,7 @@ def torch_build() -> str | None:
 
 
 def _ask_torch() -> int:
-    """Return the number of GPUs. Another process counts them, because that initializes some drivers."""
+    """Count the GPUs in a subprocess, because counting initializes some drivers."""
     with suppress(OSError, ValueError, subprocess.SubprocessError):
         words = [sys.executable, "-P", "-W", "ignore", "-c", COUNTING]
         return int(subprocess.check_output(words, stderr=subprocess.DEVNULL, timeout=COUNTING_SECONDS))

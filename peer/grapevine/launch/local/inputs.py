@@ -22,7 +22,7 @@ class WorkerInputs(NamedTuple):
     """The standard input of all workers.
 
     Attributes:
-        descriptors: One for each worker. None: it reads nothing, or its terminal.
+        descriptors: A file descriptor for each worker, or None if it reads from its terminal or has no input.
         is_recorded: Whether the first worker saves what it reads, for the others and for a restart (script/standard_input.py).
     """
 
@@ -31,7 +31,7 @@ class WorkerInputs(NamedTuple):
 
 
 class PipedInput:
-    """Carries recorded input from the temporary folder of one start to that of the next. On a terminal, the script asks again."""
+    """Preserves recorded standard input across a restart of the script. On a terminal, the script prompts again instead."""
 
     def __init__(self) -> None:
         self._files: dict[Path, bytes] = {}
@@ -48,7 +48,7 @@ class PipedInput:
 
 
 def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool, can_restart: bool = False) -> WorkerInputs:
-    """Return the inputs.
+    """Open the standard input of each worker.
 
     Args:
         stack: Closes new descriptors.

@@ -47,14 +47,13 @@ from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_var
 from grapevine.system.passed_signals import FOR_SCRIPT, Receipts
 from grapevine.system.quick_imports import quick_imports
 
-#: This text in the arguments of the script is replaced by the number of the process.
+#: Placeholder in the script's arguments for the process number.
 NUMBER: Final = "{peer}"
 #: How long the peers have to leave the cluster after the scripts have ended.
 LEAVE_SECONDS: Final = 10.0
-#: Additional workers are stopped this many seconds after the first one has ended. They may wait for a file that is not in their private
-#: copy.
+#: Seconds after the first worker's exit until the others are stopped. They may be waiting for a file that their private copy lacks.
 LINGER_SECONDS: Final = 30.0
-#: A terminal or Slurm signals all processes. If only this one gets ctrl-C or a warning, it passes the signal on after this many seconds.
+#: Delay before a signal is forwarded to workers that did not receive it. A terminal or Slurm usually signals all processes itself.
 SIGNAL_SECONDS: Final = 0.5
 #: How much of the output of a failed process is shown: the number of lines, and of bytes.
 LAST_LINES, LAST_BYTES = 20, 1 << 16
@@ -79,7 +78,7 @@ RANKS: Final = (
 )
 #: A warning of Grapevine or of Python, and its text.
 WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
-#: A warning of an additional worker is shown after this many seconds, unless the first worker has had it too.
+#: Delay before another worker's warning is shown. It is suppressed if the first worker emits it too.
 SAME_WARNING_SECONDS: Final = 1.0
 RESTART_WITH_LOADING: Final = (
     "starting the script again, to load these batches; --reload-data does that from the beginning"
@@ -113,7 +112,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
 async def _run_workers(
     request: ClusterRequest, words: Sequence[str], piped: PipedInput, *, is_module: bool, log_dir: Path | None
 ) -> int | Reload:
-    """Run the workers once. Return the exit code, or the request of the first one to start again."""
+    """Run the workers once. Return the exit code, or the first worker's restart request."""
     events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
     request = with_site_seed(request, words, number_in_cluster(0))
 
@@ -196,7 +195,7 @@ async def _run_workers(
 def _common_variables(listener: ScriptListener, files: str, *, records_input: bool) -> dict[str, str]:
     """Return the environment variables that all workers get."""
     return {
-        # else the words in a set have another order in each process, and scripts number their classes in this order
+        # Otherwise sets of strings iterate in a different order in each process, and scripts derive class indices from that order.
         "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
         DAEMON: listener.variable,
         FILES: files,
@@ -251,10 +250,10 @@ def _pass_on(workers: Sequence[Worker], sign: signal.Signals) -> None:
 def _start_daemon(
     request: ClusterRequest, listener: ScriptListener, ended: Sequence[asyncio.Future[int]], stopped: asyncio.Event
 ) -> list[asyncio.Task[None]]:
-    """Return a task for each running worker, which connects it to the cluster.
+    """Start the tasks that connect each worker to the cluster, and return them.
 
     Args:
-        ended: Their exit codes.
+        ended: Futures for the workers' exit codes.
     """
     # The scripts load torch at the same time as this process.
     with quick_imports():
@@ -311,10 +310,7 @@ def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequ
 
 
 def _resources(number: int, num_workers: int) -> Mapping[str, str]:
-    """Return environment variables that give this worker its share of the cores. A single worker may use all.
-
-    A number of threads that the user has set stays.
-    """
+    """Return environment variables that split the CPU cores among the workers, unless the user set OMP_NUM_THREADS."""
     if num_workers == 1:
         return {}
     found: dict[str, str] = {}
@@ -327,10 +323,10 @@ def _resources(number: int, num_workers: int) -> Mapping[str, str]:
 
 
 class Warnings:
-    """Shows the warnings that only an additional worker has, each once.
+    """Prints warnings from the other workers once each, unless the first worker emitted them too.
 
     Args:
-        path: The file with those of the first worker.
+        path: The file with the first worker's warnings.
     """
 
     def __init__(self, path: Path) -> None:
@@ -357,13 +353,13 @@ class Warnings:
 
 
 class Worker:
-    """One process that runs the script. Its output goes to the terminal, or is read here.
+    """A process that runs the script. Its output goes to the terminal or is captured.
 
     Args:
         words: The command.
         log: A file for the output.
-        first: The first worker, if this is another one.
-        folder: Its current folder, if that is not the usual one.
+        first: The first worker, or None for the first worker itself.
+        folder: The working folder, or None to inherit it.
         stdin: A descriptor for its input.
         is_shown: Whether the process uses the terminal.
     """
@@ -413,7 +409,7 @@ class Worker:
             if (output := self._process.stdout or terminal) is None:
                 return self._process.wait()
             stack.enter_context(output)
-            with suppress(OSError):  # this is how a terminal ends on Linux
+            with suppress(OSError):  # Linux raises EIO when a pseudo-terminal closes
                 while data := os.read(output.fileno(), LAST_BYTES):
                     self._last = (self._last + data)[-LAST_BYTES:]
                     self._save(data)

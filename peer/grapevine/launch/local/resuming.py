@@ -15,12 +15,13 @@ from grapevine.system.own_process import print_notice
 
 
 def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRequest:
-    """Return a request with the seed of the checkpoints, if it has any.
-
-    Raises ConfigError.
+    """Return the request with the run's seed from existing checkpoints, if any.
 
     Args:
         words: The script and its arguments.
+
+    Raises:
+        ConfigError: The checkpoint folder can't be used for this run.
     """
     if request.checkpoint is None:
         return request
@@ -56,12 +57,10 @@ def _check_engine(request: ClusterRequest, folder: Path) -> None:
 
 
 def with_site_seed(request: ClusterRequest, words: Sequence[str], first: int) -> ClusterRequest:
-    """Return a request with the file of the site's seed, if it needs one.
-
-    Raises ConfigError.
+    """Return the request with the site's seed file, if it needs one. Raise ConfigError on failure.
 
     Args:
-        first: With Slurm, the number of this host's first process.
+        first: The cluster-wide number of this host's first process.
     """
     can_restart = request.checkpoint is not None or request.seed is None
     if not (request.has_own_data and can_restart) or "seed" in request.options:

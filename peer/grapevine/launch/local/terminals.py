@@ -1,4 +1,4 @@
-"""Gives an additional worker of a script a terminal of its own, because scripts ask their terminal for its size."""
+"""Gives each additional worker a pseudo-terminal, because scripts query the terminal size."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def hidden_terminal() -> Iterator[tuple[int, int] | None]:
-    """Yield the two ends of a terminal with the size of the real one: that of this process, and that of the script. None: there is none.
+    """Yield the (master, slave) descriptors of a pseudo-terminal sized like the real one, or None if there is no terminal.
 
-    Reading from it gives the end of the file. The caller closes the first end."""
+    The script's reads return end-of-file. The caller closes the master.
+    """
     streams = [number for number in range(3) if os.isatty(number)]
     if not streams or not hasattr(os, "openpty"):
         yield None

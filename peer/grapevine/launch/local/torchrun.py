@@ -11,7 +11,7 @@ def torchrun_variables(*, trusts_network: bool = False) -> dict[str, str]:
     """Return the variables for one process. Its group has no other member, so its backend listens only on the loopback interface.
 
     Args:
-        trusts_network: NCCL must reach other hosts, and selects its interfaces once for all groups.
+        trusts_network: Whether NCCL must reach other hosts. It selects its interfaces once for all process groups.
     """
     variables = {
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),

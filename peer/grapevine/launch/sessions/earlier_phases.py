@@ -26,7 +26,7 @@ STEPS_BYTES: Final = 4
 
 
 class ModelFile:
-    """Keeps the file of a phase's vector after its deletion. It is mapped only while another host copies it."""
+    """Keeps a phase's model file open after it is unlinked. It is memory-mapped only while another host downloads it."""
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_APPEND)
@@ -55,7 +55,7 @@ async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> int:
 
 
 async def skip_phase(script: ScriptConnection, steps: int) -> LeftCluster:
-    """Reply to the script until it has ended its phase, and return the last reply. Its vector has the final model."""
+    """Fast-forward the script to the end of a phase whose final model is already in its vector. Return the final reply."""
     ends: list[LoopEnded] = []
     script.on_ended = ends.append
     while isinstance(moved := await script.request(), StepsReport | Lengths):

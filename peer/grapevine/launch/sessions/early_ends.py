@@ -1,4 +1,4 @@
-"""Handles scripts with gossip that end before their first step. They have no peer, so the others would wait until `--start-timeout`."""
+"""Handles gossip scripts that exit before their first step. They never start a peer, so others would wait for `--start-timeout`."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ CAUSE: Final = "check its output; a DataLoader with drop_last has no batch if it
 
 
 class Needed(Fatal):
-    """The run can't begin without an absent script."""
+    """The run can't start, because a required script exited before its first step."""
 
 
 class Absences:
-    """The absent scripts that this daemon knows."""
+    """Tracks the scripts that exited before their first step."""
 
     def __init__(self, request: ClusterRequest) -> None:
         self._known: list[Absent] = []
@@ -40,7 +40,7 @@ class Absences:
             self._known.append(absent)
 
     def check(self, host: GossipPeer) -> None:
-        """Let a peer that waits for the start go on without the absent scripts. Raises Needed if the run needs them."""
+        """Stop a starting peer from waiting for scripts that exited. Raise Needed if the run can't start without them."""
         config, ended = host.config, [each for each in self._known if not each.may_return]
         num_left = config.peers - len(ended)
         if ended and (self._needs_all or num_left < (config.min_peers or config.peers // 2 + 1)):
@@ -58,7 +58,7 @@ def _sentence(absent: Absent) -> str:
 
 
 async def report(absent: Absent, search: SlotSearch) -> None:
-    """Send an absence to all peers that wait for the start."""
+    """Tell all waiting peers that a script exited before its first step."""
     first = search.addresses[0]
 
     async def send(client: PeerClient) -> None:

@@ -50,8 +50,9 @@ class _Loop:
     """The state of one training loop that persists across phases.
 
     Attributes:
-        slot, expected: Its place in this phase and the number of all peers, if it has trained in the phase before.
-        steps: The common steps of the last phase that has ended.
+        slot: Its slot in this phase, if it trained in the previous one.
+        expected: The number of peers expected in this phase, if it trained in the previous one.
+        steps: The cluster's step count for the last completed phase.
     """
 
     number: int
@@ -129,7 +130,7 @@ class GossipSession(Session):
             loop.script.send(left)
 
     async def _serve_phase(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
-        """Return how a phase has ended. Raises an error after which the search should try again."""
+        """Train or fast-forward through one phase, and return its outcome. Errors that the slot search should retry are raised."""
         self._has_slot[loop.number].set()
         if phase_of(slot.config.run) == loop.phase:
             return await self._train(loop, model, vector, slot)

@@ -24,7 +24,7 @@ class ScriptListener:
     """Accepts the connections of the loops, on the loopback interface.
 
     Attributes:
-        variable: What a loop needs to connect (DAEMON).
+        variable: Value of the environment variable DAEMON, which tells a loop how to connect.
     """
 
     def __init__(self) -> None:

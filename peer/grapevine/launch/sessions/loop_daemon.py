@@ -1,8 +1,8 @@
-"""The daemon of one or more training loops on this host. It connects each loop to the cluster, as a peer of its own.
+"""The daemon for this host's training loops. It connects each loop to the cluster as a separate peer.
 
-`grapevine run` runs the daemon in its own process, beside the scripts. `grapevine.join` starts this module as a process, with the arguments
-of the call. This process checks them, because the libraries for that would find files of the user, such as a `decimal.py`, in the user's
-process. It prints one line of JSON: the error, or the address for the loop and the `ClusterRequest`.
+`grapevine run` runs the daemon in the launcher process. `grapevine.join` starts this module as a subprocess and passes its arguments. They
+are validated here, because in the user's process a file such as `decimal.py` could shadow a module that validation imports. The subprocess
+prints one line of JSON: either an error, or the address for the loop and the `ClusterRequest`.
 """
 
 from __future__ import annotations

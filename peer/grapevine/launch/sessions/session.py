@@ -50,13 +50,13 @@ COUNT_SECONDS: Final = 0.25
 
 
 class Session:
-    """Connects the loops of this host to the cluster. `GossipSession` serves them in another way.
+    """Connects this host's training loops to the cluster. `GossipSession` overrides it for gossip.
 
     Args:
-        stopped: The user has stopped the loops, so their end is no failure.
+        stopped: Set when the user stops the loops, so that their exit does not count as a failure.
 
     Attributes:
-        joined: The numbers of the loops that have joined it.
+        joined: Indices of the loops that joined the cluster.
     """
 
     def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
@@ -97,7 +97,7 @@ class Session:
         self._sharing.expect_one_less()
 
     async def report_absence(self, number: int, code: int) -> None:
-        """Handle a loop that has ended with this exit code before it has joined. Here, its peer has done all that is needed."""
+        """Hook for a loop that exited with `code` before it joined. Only gossip needs to act on it."""
 
     async def connect(self, number: int, listener: ScriptListener) -> None:
         """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
@@ -155,7 +155,7 @@ class Session:
             await calling.resume()
             await self._run(number, slot, host)
 
-    # for every way to serve a loop
+    # shared by all engines
 
     def _failure(self, error: Exception) -> DaemonFailed:
         if not isinstance(error, Fatal | ConfigError):
@@ -213,7 +213,7 @@ class Session:
 
     @asynccontextmanager
     async def _remembering(self, number: int, host: BasePeer) -> AsyncIterator[None]:
-        """Keep the addresses of the peers in a file until the training is complete, if other hosts can join."""
+        """Persist the peers' addresses until training completes, so that a restarted host can rejoin. Local-only runs skip this."""
         if number or self._request.seed is not None:
             yield
             return
@@ -288,7 +288,7 @@ class Sharing:
 
         options = LeaderOptions(self._min_peers, not self._request.full_precision)
         has_checkpoints = self._request.checkpoint is not None and not self._request.splits_loader
-        # Additional processes keep more in memory, so the store gets the entries of the first one.
+        # Additional workers keep a longer tail in memory, so that the first worker's entries reach the shared store first.
         replica = LogReplica(ReplicatedLog(self._store, tail_bytes=2 * TAIL_BYTES if number else TAIL_BYTES))
         member = Member(host.peer, options, host=self._number, is_secondary=number > 0, replica=replica)
         calling = CallDriver(
@@ -308,8 +308,8 @@ def _report_others(host: BasePeer, loop: LoopLink, before: int, peers: Sequence[
     """Send the number of other peers to the loop, now and whenever it changes.
 
     Args:
-        before: The number that the loop has.
-        peers: Those that were ready at the last call.
+        before: The count that was last sent to the loop.
+        peers: The peers that were ready at the previous call.
     """
     coordination = host.control.coordination
     now = max(host.num_ready() - 1, 0)

@@ -1,6 +1,6 @@
-"""Recognise the slots that earlier processes of this host had in a script's run. A restarted host takes them again.
+"""Finds the slots that this host held earlier in a script's run, so that it can reclaim them after a restart.
 
-The run has all that this needs, the host name and the address of each peer. So it also works in a container that has lost its files.
+Only the run's record of each peer's host name and address is needed, so this also works in a container that lost its files.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from grapevine.wire.gossip_pb2 import Invitation
 
 
 def former_slots(invitation: Invitation, port: str, free: str | None = None) -> list[int]:
-    """Return the slots of ended processes of this host, the most certain one first. A paused process listens, and keeps its slot.
+    """Return the slots of this host's dead processes, best match first. A paused process still listens, and keeps its slot.
 
     Args:
         port: The run's port, which the first process of a host uses.

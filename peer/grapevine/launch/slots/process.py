@@ -42,8 +42,7 @@ P = TypeVar("P", bound=Peer)
 #: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
 #: only about 190 neighbours on one host.
 OPEN_FILES: Final = 65_536
-#: How many files a process has open, as measured. FILES: without connections. FILES_OF_A_LINK: more for each neighbour to which a peer is
-#: connected. FILES_OF_A_CHILD: more for each peer that the launcher has started.
+#: Measured numbers of open files: for a process without connections, per connected neighbour, and per peer that the launcher starts.
 FILES, FILES_OF_A_LINK, FILES_OF_A_CHILD = 30, 4, 4
 
 
@@ -62,8 +61,8 @@ def check_open_files(links: int, children: int = 0) -> None:
     """Raise ConfigError if this process or one of its children needs more files than the system lets it open.
 
     Args:
-        links: The neighbours of the peer that has the most of them.
-        children: The peers that this process starts.
+        links: The largest number of neighbours of any peer.
+        children: The number of peers that this process starts.
     """
     raise_file_limit()
     if resource is None:
@@ -83,7 +82,7 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]
     All errors are raised as Fatal.
 
     Args:
-        make_peer: Gets the arguments of `Peer`.
+        make_peer: A factory that takes the arguments of `Peer`.
     """
     config, peer = slot.config, slot.number
 

@@ -1,7 +1,8 @@
-"""Find the place (slot) of a peer in a run, for all commands. process.py then starts the peer there.
+"""Finds a peer's slot in a run, the equivalent of a DDP rank. process.py then starts the peer in it.
 
-`up` and `peer` have the slots in their options. `join`, `run` and `grapevine.join` search one: they request an invitation from any peer of
-the run, which contains its options, the addresses of the peers and the empty slots."""
+`up` and `peer` take their slots from the options. `join`, `run` and `grapevine.join` request an invitation from any running peer. It
+contains the run's options, the peers' addresses and the empty slots.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +85,7 @@ class Slot(NamedTuple):
         """Return the address at which others reach the peer.
 
         Args:
-            bound: Where it listens. If its address has port 0, it uses any free port.
+            bound: The address that it is bound to. Its port replaces a configured port of 0.
         """
         host, _, port = self.addresses.get(self.number, bound).rpartition(":")
         return f"{host}:{bound.rpartition(':')[2] if port == '0' else port}"
@@ -138,11 +139,11 @@ class SlotSearch:
         chosen: The secret or certificates that the user has set.
         notify: Shows a message to the user.
         on_taken: Called if another host has taken a slot first.
-        new_run: Only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none
-            answers, it begins a new run if the first address belongs to this host, and otherwise waits. So only one host can begin a run.
-            If the first address is that of a standalone forwarder, the forwarder chooses that host.
-        announce: The public address of this host; with `listen`, the first address by default.
-        listen: Where its connections arrive.
+        new_run: The options for a new run (scripts only). A script also contacts the peers it knew before a restart. If none responds, the
+            host that owns the first address starts a new run, and all others wait. If that address belongs to a standalone forwarder, the
+            forwarder chooses the host.
+        announce: This host's public address. If only `listen` is set, it defaults to the first address.
+        listen: The bind address for connections to the public address.
         name: The required name of the run.
     """
 
@@ -161,12 +162,14 @@ class SlotSearch:
     _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
-        """Call `run_peer` with a slot, and with another one if the peer can't keep it.
-
-        Raise Fatal or ConfigError.
+        """Call `run_peer` with a slot, and retry with another if the peer loses it.
 
         Args:
             own: The options of this host.
+
+        Raises:
+            Fatal: No slot was found, or the peer failed.
+            ConfigError: An option is invalid.
         """
         if self.announce is not None and ("/" in self.announce or self.announce.startswith(("0.0.0.0:", "[::]:"))):
             raise ConfigError(f"--announce: other hosts can't connect to {self.announce}; write the public HOST:PORT")
@@ -207,20 +210,20 @@ class SlotSearch:
             slot = slot._replace(config=config, addresses={**slot.addresses, slot.number: str(self.announce)})
         others = [each for each in self.addresses if each != slot.addresses.get(slot.number)]
         forwarders = [each for each in others if self._has_forwarder or self.announce or not is_local(each)]
-        if (here := self._first_listen) not in (None, slot.config.listen):  # a router may not lead back to its own host
+        if (here := self._first_listen) not in (None, slot.config.listen):  # the router may lack hairpin NAT
             forwarders.append(address_here(str(here), str(here).rpartition(":")[2]))
         return slot._replace(forwarders=forwarders)
 
     @property
     def _public_listen(self) -> str | None:
-        """Where the connections to the public address arrive."""
+        """The bind address for connections to the public address."""
         if self.listen or self.announce is None:
             return self.listen
         return self.announce if is_local(self.announce) else f"0.0.0.0:{self.announce.rpartition(':')[2]}"
 
     @property
     def _first_listen(self) -> str | None:
-        """Where the connections to the first address arrive, if a router forwards them to this host."""
+        """The bind address for connections to the first address, if a router forwards them to this host."""
         return self._public_listen if self.announce in (None, self.addresses[0]) else None
 
     async def is_first(self) -> bool:
@@ -282,7 +285,7 @@ class SlotSearch:
         return Slot(number, config, keyring, {number: address})
 
     async def _ask_as_first(self, here: str) -> _Found | _NotFound:
-        """Search a run that has outlived an earlier process of this host. Its peers may only be able to dial out, so wait for them."""
+        """Look for a run that survived this host's restart. Its peers may only be able to dial out, so also wait for them to connect."""
         first = self.addresses[0]
         found = await self._ask_all(self.addresses if self.listen and not self.announce else self.addresses[1:])
         if isinstance(found, _Found) or found.forwarder or all(each == first or is_local(each) for each in self._hints):
@@ -297,8 +300,10 @@ class SlotSearch:
         return found
 
     async def _is_free(self, here: str) -> bool:
-        """Return whether this process can listen at the first address. The name of a container is unknown while the container is down. So
-        an unknown name is only an error if there is no other address to ask."""
+        """Return whether this process can bind the first address.
+
+        A container's name does not resolve while it is down, so an unknown name is an error only if there is no other address to try.
+        """
         try:
             return await asyncio.to_thread(can_listen, here)
         except Fatal as error:
@@ -307,7 +312,7 @@ class SlotSearch:
             raise
 
     async def _ask_all(self, given: Sequence[str]) -> _Found | _NotFound:
-        """Ask at these addresses and at all hints. Return the first invitation in this order, or else the best reason to wait."""
+        """Query these addresses and all hints concurrently. Return the first invitation in order, or the failure with the longest wait."""
         hints = [each for each in self._hints if each not in (*given, *self.addresses)]
         asking = [
             asyncio.create_task(self._ask(each, HEAD_START_SECONDS if i else 0.0, is_hint=each in hints))
@@ -330,7 +335,7 @@ class SlotSearch:
         """Request an invitation after a delay.
 
         Args:
-            is_hint: The user has not given the address, so anything may be there by now.
+            is_hint: Whether the address was remembered or learned instead of given by the user, and so may be stale.
         """
         await asyncio.sleep(delay)
         began = time.monotonic()
@@ -373,7 +378,7 @@ class _NotFound(NamedTuple):
     """Why an address gave no invitation.
 
     Attributes:
-        patience: A run may still live there, so no new one begins for this many seconds of the search.
+        patience: Seconds to search before starting a new run, because a run may still be alive at this address.
         forwarder: If a standalone forwarder without peers has the first address, the keyring that it has accepted.
     """
 
@@ -383,11 +388,11 @@ class _NotFound(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a script joins.
+    """The rendezvous address of a script.
 
     Attributes:
         first: The first address of `--join`.
-        listen: Where it listens to have this address; None if it can't.
+        listen: The bind address with which this process can serve `first`, or None if it can't.
     """
 
     first: str
@@ -455,15 +460,15 @@ def take_slot(
     """Return a slot in the run of the peer at this address, and add it to `tried`.
 
     Args:
-        answer: What this peer has answered.
-        tried: The slots that this host has or could not get.
+        answer: That peer's invitation.
+        tried: Slots that this host already holds or failed to get.
         own: The options that the user has set for this host.
-        place: Only for a script. It takes the slot and the port of an earlier process of this host, so of two processes that restart
-            together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough. After a
-            restart of all hosts, it takes a slot for which it has checkpoints.
+        place: The rendezvous address (scripts only). A script reclaims the slot and port of an earlier process on this host, so only one of
+            two simultaneous restarts gets them. Otherwise it prefers the run's port, so that one firewall rule suffices. After all hosts
+            restart, it takes a slot for which it has checkpoints.
 
     Raises:
-        Fatal: If there is none.
+        Fatal: No slot is available, or the run is incompatible.
     """
     if other := other_release(answer.invitation.release):
         raise Fatal(ExitCode.REFUSED, f"the peer at {address} {other}")

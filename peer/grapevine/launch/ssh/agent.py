@@ -52,7 +52,7 @@ from grapevine.system.own_process import command
 from grapevine.system.version import __version__
 
 PREFIX: Final = "grapevine-host-"
-#: Reads the process group of the scripts until its input ends. Its arguments are the folders.
+#: Shell script that cleans up after the agent. It reads the scripts' process group id, then waits for EOF. Its arguments are the folders.
 GUARD: Final = 'read group; read rest; [ -z "$group" ] || kill -9 "-$group"; rm -rf "$@" || { sleep 1; rm -rf "$@"; }'
 #: How long the scripts have to end after SIGTERM, and to deliver their last output.
 END_SECONDS: Final = 5.0
@@ -61,11 +61,12 @@ END_SECONDS: Final = 5.0
 class Workplace:
     """The temporary folders of an agent.
 
-    Raises OSError.
-
     Attributes:
-        root: Has the copy, at the same paths as on the launcher's host.
+        root: Contains the copied files, under the same paths as on the launcher's host.
         temporary: TMPDIR of the scripts.
+
+    Raises:
+        OSError: The folders can't be created.
     """
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from grapevine.launch.ssh.messages import Ready
 from grapevine.launch.ssh.output import Lines, Notices
 from grapevine.launch.ssh.results import Seen
 
-#: Notices of a script's process.
+#: Patterns that recognize Grapevine's messages in a script's output.
 JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
 BEHIND: Final = re.compile(r"this peer .*fast-forward")
 UNSAVED: Final = re.compile(r"not written, because|this peer ended before it received the current weights")
@@ -30,15 +30,15 @@ class Attempt:
         begins: Whether it may begin the run.
 
     Attributes:
-        peer: Its number in the cluster, after it has joined.
+        peer: Its peer id, once it has joined.
         was_behind: Whether it has fast-forwarded.
         differs: Whether it has left the cluster to train alone.
-        unsaved: Its notices about files that it has not written.
-        is_idle: Whether its script has ended without a step.
+        unsaved: Its warnings about files that it did not write.
+        is_idle: Whether its script exited without running a step.
         is_dropped: Whether its output and files are ignored.
         steps: How many optimizer steps its script has run or skipped.
-        is_early: Whether its script has ended normally while the training goes on.
-        lacks_mean: Whether it has ended without the mean model of gossip.
+        is_early: Whether its script exited normally while others kept training.
+        lacks_mean: Whether it left a gossip run without the final averaged model.
         is_stopped: Whether it has ended normally after a signal, as Lightning does.
         is_silent: Whether its agent has stopped answering.
         page: The notice with the address of its web page.
@@ -76,7 +76,7 @@ class Attempt:
 
     @property
     def rank(self) -> tuple[bool, ...]:
-        """The attempt with the lowest rank has the most complete output and files."""
+        """Sort key that puts the attempt with the most complete output and files first."""
         return self.differs, self.is_idle, self.is_early, bool(self.unsaved), self.was_behind, not self.ready.is_shared
 
     @property

@@ -32,7 +32,7 @@ START_SECONDS, END_SECONDS = 90.0, 20.0
 ANSWER_SECONDS: Final = 600.0
 #: Errors of ssh that another attempt does not fix.
 REFUSED: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
-#: Lines of ssh that follow the cause of a failure, especially with a jump host or a ProxyCommand, and lines that are no error.
+#: Lines to skip when looking for the cause of an ssh failure: follow-up errors, as from a jump host or ProxyCommand, and non-errors.
 NO_CAUSE: Final = re.compile(
     r".*UNKNOWN port 65535|(kex|ssh)_exchange_identification|stdio forwarding failed|Disconnected from|Killed by signal|"
     r"Warning: Permanently added|debug\d:|Transferred:|Bytes per second|Authenticated to|\s*$"
@@ -40,7 +40,7 @@ NO_CAUSE: Final = re.compile(
 
 
 class Lost(Exception):
-    """The host can't be reached, or no longer."""
+    """The host is unreachable, or the connection to it was lost."""
 
 
 class Unusable(Exception):
@@ -86,7 +86,7 @@ class Connection:
             self._input.write(messages.encode(message, data))
 
     async def send(self, message: Message, data: bytes = b"") -> None:
-        """Wait until the connection has room for more. Raise Lost or Unusable."""
+        """Send a message, and wait for the write buffer to drain. Raise Lost or Unusable."""
         self.post(message, data)
         if self._input.transport.get_write_buffer_size():  # a silent agent reads nothing, and `_read` notices it
             with suppress(OSError):
@@ -97,7 +97,7 @@ class Connection:
             raise self.closed.result()
 
     async def ask(self, message: Message, kind: type[T]) -> T:
-        """Return the answer to a message. Raise Lost or Unusable."""
+        """Send a request and return the reply. Raise Lost or Unusable."""
         self._num_asked += 1
         await self.send(message)
         while not self.closed.done():
@@ -194,7 +194,7 @@ class Connection:
             self._end(Unusable(f"its message caused {error!r}"))
 
     async def _read_bytes(self, count: int) -> bytes:
-        """Raises TimeoutError and IncompleteReadError. The time limit is for each piece, because a link can be slow."""
+        """Read bytes, or raise TimeoutError or IncompleteReadError. The timeout applies per chunk, because the link may be slow."""
         data = bytearray()
         while len(data) < count:
             async with asyncio.timeout(messages.SILENT_SECONDS):

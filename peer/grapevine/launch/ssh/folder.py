@@ -18,13 +18,13 @@ from grapevine.system.exit_codes import ConfigError
 
 #: The limit for the files that the user has not named with `--copy`.
 MAX_MEGABYTES: Final = 200
-#: Besides virtual environments, these are never copied. The last kind are the backups of results.py.
+#: Names that are never copied, in addition to virtual environments. The last pattern matches the backups that results.py makes.
 NEVER: Final = re.compile(r"\.git|\.ssh|__pycache__|\.grapevine-\w+|.*\.~\d+~")
 BUILT: Final = re.compile(r".*\.so|_*version_*\.py|.*_pb2(_grpc)?\.py")
 
 
 class Copy:
-    """The files for the hosts.
+    """A snapshot of the files to send to the hosts.
 
     They are read now, so that a host which starts again gets the same script. Only those of `--copy` stay on the disk. Raises ConfigError.
 
@@ -35,7 +35,7 @@ class Copy:
         left_out: The folders to skip.
 
     Attributes:
-        stamps: The size and the time of each file.
+        stamps: The size and modification time of each file.
     """
 
     def __init__(
@@ -70,8 +70,10 @@ class Copy:
 
 
 def package_files(top: Path) -> dict[Path, bool]:
-    """Return the files of a module or package in a source tree, and whether git ignores each. Ignored files may have secrets, so only
-    the usual products of a build count."""
+    """Return the files of a module or package in a source tree, and whether git ignores each.
+
+    Ignored files may contain secrets, so only typical build artifacts among them are included.
+    """
     kept = {*_walk(top, _ignored(top if top.is_dir() else top.parent), ())}
     found = (path for path in _walk(top, None, ()) if path.is_file())
     return {path: path not in kept for path in found if path in kept or BUILT.fullmatch(path.name)}

@@ -15,11 +15,11 @@ from grapevine.system.text_file import read_text
 
 #: What follows the hosts of an entry in the files of DeepSpeed and Open MPI.
 SLOTS: Final = re.compile(r"(?:\s+slots\s*=\s*([1-9]\d*))?(?:\s+max[_-]slots\s*=\s*\d+)?$")
-#: A destination of ssh. The number after a colon is that of the processes, as in MPICH, except in a URL.
+#: An ssh destination. Except in a URL, a number after a colon is the process count, following MPICH.
 HOST: Final = re.compile(
     r"(?P<url>ssh://)?(?!-)(?P<user>[^\s:/]+@)?(?P<name>\w[\w.+%/-]*|\[[\w:.%]+\]|(?:\w*:){2,}[\w.%]*)(?::(?P<number>[1-9]\d*))?"
 )
-#: This port and all numbers from the second on are more likely ports than numbers of processes.
+#: In HOST:N, N is probably a port instead of a process count if it equals SSH_PORT or is at least LOWEST_PORT.
 SSH_PORT, LOWEST_PORT = 22, 200
 
 
@@ -27,8 +27,8 @@ class Host(NamedTuple):
     """One entry of `--hosts` or `--hostfile`.
 
     Attributes:
-        name: A destination of ssh.
-        slots: The number of its processes; None: one for each GPU.
+        name: The ssh destination.
+        slots: The number of processes, or None for one per GPU.
     """
 
     name: str
@@ -52,7 +52,7 @@ def read_hostfile(path: Path) -> list[Host]:
 
 
 def _parse(lines: Iterable[str], source: str) -> list[Host]:
-    """As in MPI, a host that is repeated gets a process for each time."""
+    """Parse host entries. Following MPI, a repeated host gets one process per occurrence."""
     hosts: dict[str, int | None] = {}
     try:
         found = [_host(entry.strip()) for line in lines if line for entry in expand(line) if entry.strip()]

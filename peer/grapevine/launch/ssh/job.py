@@ -23,7 +23,7 @@ from grapevine.options.scripts import ScriptOptions
 from grapevine.system.exit_codes import ConfigError
 
 PORT: Final = 7000
-#: This file in the folder of `--checkpoint` names the folders on the hosts. So a user who deletes the folder begins a new training.
+#: File in the `--checkpoint` folder whose key names the hosts' checkpoint folders. Deleting the local folder therefore starts afresh.
 KEY_FILE: Final = "hosts.key"
 
 
@@ -35,9 +35,9 @@ class Job:
         script: The script's path, or None.
         words: The options that each host gets, the script and its arguments.
         named: The paths of `--copy`.
-        variables: For the environment of the script.
+        variables: Environment variables for the script.
         options: The run's options.
-        install: For `--install`.
+        install: The installation plan, with `--install`.
     """
 
     hosts: Sequence[Host]
@@ -72,7 +72,7 @@ class Job:
         return peers
 
     def size_words(self, peers: int | None, present: int, *, is_late: bool) -> list[str]:
-        """Return the options that tell a host the size of the run. A script with loader sharding waits for all present processes."""
+        """Return the `--peers` and `--min-peers` options for a host. Loader sharding waits for all processes that start now."""
         waits = self.options.splits_loader and "min_peers" not in self.options.given and not is_late
         return [f"--peers={peers}"] * (peers is not None) + [f"--min-peers={present}"] * (waits and present != peers)
 
@@ -139,7 +139,7 @@ class Job:
 
     @contextmanager
     def _marker(self) -> Iterator[str]:
-        """Yield the name of a new file in the current folder and in that of the checkpoints."""
+        """Create a marker file in the working and checkpoint folders, and yield its name. A host that sees it shares that folder."""
         name = f".grapevine-{secrets.token_hex(8)}"
         paths = [folder / name for folder in (self.folders[0], self.checkpoints) if folder]
         try:

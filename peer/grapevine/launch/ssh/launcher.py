@@ -21,17 +21,16 @@ from grapevine.system.event_loop import Interrupted, Signals, first_of, handling
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.passed_signals import FOR_SCRIPT
 
-#: New files are fetched after a pause of this many seconds, or of this many times the duration of the last fetch.
+#: The interval between fetches of new files: FETCH_SECONDS, or FETCH_FACTOR times the duration of the last fetch if that is longer.
 FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
 #: How long the scripts have to end after a signal, or after the first one has ended.
 END_SECONDS: Final = 30.0
-#: A script with as many steps as the one that has ended may be in a long evaluation. It has this many seconds, as has one in a shared
-#: folder.
+#: Extra time for a script that may still write results: it uses a shared folder, or ran all steps and may be in a long evaluation.
 LEVEL_SECONDS: Final = 3600.0
 
 
 async def launch_on_hosts(job: Job) -> int:
-    """Return the exit code. Raise ConfigError."""
+    """Run a job on its hosts, and return the exit code. Raise ConfigError."""
     if shutil.which("ssh") is None:
         raise ConfigError("--hosts: ssh was not found; install the OpenSSH client")
     with closing(Terminal([host.name for host in job.hosts], job.log_dir)) as terminal:
@@ -102,7 +101,7 @@ class Launcher:
         return any(each.is_complete or not self.hosts.running for each in self.hosts.finished)
 
     def _check_sites(self) -> ExitCode:
-        """Return the exit code of a run that has delivered its results. With private data, it needs all hosts."""
+        """Return the exit code of a run that delivered results. With private data, a missing or failed host makes it INCOMPLETE."""
         given = self._job.options.given
         if given.get("partition") != "own":
             return ExitCode.OK
@@ -139,7 +138,7 @@ class Launcher:
             await self._results.bring(attempt.connection, attempt.seen, is_final=is_final, lacking=lacking)
 
     async def _bring_all(self) -> bool:
-        """Fetch the files of the best host. Return False if no host has delivered them."""
+        """Fetch the files from the host with the most complete results. Return False if no host delivered them."""
         ranked = [each for each in self.hosts.ranked if each.has_succeeded or self.hosts.is_ending]
         for best in [each for each in ranked if self.hosts.is_ending or not each.is_early]:
             if best.has_succeeded:
@@ -165,7 +164,7 @@ class Launcher:
         return False
 
     async def _bring_checkpoints(self) -> None:
-        """The hosts keep their checkpoints unless the local host received those of the best one."""
+        """Fetch the most advanced host's checkpoints. The hosts delete their copies only if that succeeds."""
         if self._job.checkpoints is None:
             return
         if self._job.options.is_gossip:  # each peer continues only from its own checkpoints

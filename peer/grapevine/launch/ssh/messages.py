@@ -11,24 +11,25 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import IO, Final, NamedTuple, TypeAlias, get_args
 
-#: The first line of an agent, before its version. The start files of a shell may print other lines before it.
+#: Prefix of an agent's first line, followed by its version. Shell startup files may print other lines before it.
 GREETING: Final = "grapevine agent"
-#: The variable with the folder under which a host has the launcher's paths. It is empty in a shared folder.
+#: Environment variable with the root under which a host mirrors the launcher's paths. It is empty for a shared folder.
 ROOT: Final = "GRAPEVINE_COPY_ROOT"
 LENGTHS: Final = struct.Struct(">II")
-#: The launcher sends a Ping after each pause, and the agent returns it. Both give up after this many seconds without a message.
+#: The interval between heartbeats, and the timeout after which either side gives up on a silent connection.
 PING_SECONDS, SILENT_SECONDS = 2.0, 30.0
 #: The longest part of a frame. It is enough for a Listing of a million files.
 MAX_BYTES: Final = 1 << 28
 
 
 class Setup(NamedTuple):
-    """Asks an agent to prepare its host. The answer is Ready.
+    """Asks an agent to prepare its host. The reply is Ready.
 
     Attributes:
-        folder, checkpoints: The current folder and that of `--checkpoint`.
-        marker: The name of a file in both; a host that sees it shares the folder.
-        key: Names the host's own folder for checkpoints.
+        folder: The launcher's working folder.
+        checkpoints: The `--checkpoint` folder.
+        marker: The name of a file in both folders. A host that sees it shares that folder.
+        key: Names the host's own checkpoint folder.
     """
 
     folder: str
@@ -42,7 +43,7 @@ class Ready(NamedTuple):
     """An agent's answer to Setup.
 
     Attributes:
-        addresses: Those at which the agent listens until Start, the most likely one first.
+        addresses: The addresses on which the agent listens until Start, the most likely to be reachable first.
         problem: Why it can't listen.
         token: Identifies it in probes.
         entrance: The loopback address that leads to its ssh tunnel.
@@ -68,7 +69,7 @@ class Probed(NamedTuple):
     """An agent's answer to Probe.
 
     Attributes:
-        answers: What has arrived from each address, or "".
+        answers: The response from each address, or "" if there was none.
     """
 
     answers: list[str]
@@ -99,7 +100,7 @@ class Start(NamedTuple):
 
     Attributes:
         words: The arguments after `grapevine run`, except for `--secret-file` and `--checkpoint`.
-        is_held: Whether a Release follows.
+        is_held: Whether the host must stay available for others to join until it receives Release.
         awaited: The addresses of running hosts that will connect to this one at `address`, so that it must not begin a new run.
     """
 
@@ -135,13 +136,13 @@ class Ended(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The size and the time of all checkpoints, and of the files that differ from the copy. An empty Listing requests one."""
+    """The size and mtime of all checkpoints, and of files that changed since the upload. An empty Listing is the request."""
 
     stamps: dict[str, list[int]]
 
 
 class Fetch(NamedTuple):
-    """The answer is the Parts of these files, and then a Fetch."""
+    """Requests files. The agent sends their Parts, followed by a Fetch."""
 
     names: list[str]
 
@@ -153,7 +154,7 @@ class Keep(NamedTuple):
 
 
 class DropCheckpoints(NamedTuple):
-    """The launcher has the newest checkpoints, so the host needs its own no longer."""
+    """Tells a host to delete its checkpoints, because the launcher has the latest ones."""
 
 
 class Failed(NamedTuple):
@@ -171,16 +172,18 @@ class Ping(NamedTuple):
 
 
 class Install(NamedTuple):
-    """The request to an installer. The answer is Installed.
+    """Asks an installer to build an environment. The reply is Installed.
 
     Attributes:
-        pins: Exact versions.
-        requirements, constraints: The lines of files for pip, instead of pins.
-        key: A hash of all these.
+        pins: Requirements with exact versions.
+        requirements: Lines of a requirements file, used instead of `pins`.
+        constraints: Lines of a constraints file.
+        key: A hash of the fields above.
         files: The launcher's archives that pip may use.
-        wheels, wheels_key: The launcher's own packages, and their hash.
-        needed: The names of the packages without which no script runs.
-        variables: For pip.
+        wheels: The packages that the launcher packed itself.
+        wheels_key: A hash of `wheels`.
+        needed: Names of the packages that Grapevine requires.
+        variables: Environment variables for pip.
     """
 
     key: str
@@ -206,7 +209,7 @@ class Installed(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """What an installer does now.
+    """A progress update from an installer.
 
     Attributes:
         is_notice: Whether the user must see this text in any case.

@@ -1,7 +1,7 @@
 """Merges the output of several hosts that run the same script.
 
-The terminal follows one host. If that fails, it continues with the next line of another one. Grapevine's own lines differ between the
-hosts, so they do not count.
+The terminal shows one host's output. If that host fails, it resumes at the corresponding line of another. Grapevine's own messages differ
+between hosts, so they are ignored when lines are matched.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from typing import Final
 SHIFT: Final = 100
 #: A host keeps at most this many lines that the terminal has not shown.
 MAX_LINES: Final = 100_000
-#: It keeps this many bytes of an incomplete line.
+#: Maximum buffered length of an incomplete line.
 MAX_LINE_BYTES: Final = 1 << 16
 NOTICE: Final = re.compile(rb"grapevine: (.*)(\n?)")
 TRACEBACK: Final = b"Traceback (most recent call last):"
 
 
 class Lines:
-    """One stream of one host.
+    """Buffers the lines of a host's stdout or stderr.
 
     Attributes:
         count: The number of its complete lines.
-        kept: The last of them.
+        kept: The most recent complete lines.
         rest: The incomplete line.
     """
 
@@ -49,7 +49,7 @@ def _visible(line: bytes) -> bytes:
 
 
 class Notices:
-    """Takes Grapevine's lines out of a stream. They can begin in the middle of a progress bar."""
+    """Separates Grapevine's messages from a script's output. They can start in the middle of a progress bar."""
 
     def __init__(self) -> None:
         self._held = b""
@@ -69,10 +69,10 @@ class Notices:
 
 
 class Stream:
-    """One stream of the terminal.
+    """Shows stdout or stderr of one host at a time, and switches hosts without repeating lines.
 
     Args:
-        write: Shows bytes.
+        write: Writes bytes to the terminal.
     """
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
@@ -83,10 +83,10 @@ class Stream:
         self._count, self._recent, self._rest = 0, list[bytes](), b""  # what it had shown when it left the last source
 
     def follow(self, source: Lines, *, has_failed: bool = False) -> None:
-        """Continue with another host.
+        """Switch to another host's output.
 
         Args:
-            has_failed: Whether the last one has ended with an error, which the new one does not have.
+            has_failed: Whether the previous host ended with an error that the new one does not have.
         """
         if (old := self._source) is not None and self._is_live:
             self._count, self._recent, self._rest = old.count, list(old.kept)[-SHIFT:], old.rest
@@ -130,9 +130,9 @@ class Stream:
         self._write(text)
 
     def _next_line(self, source: Lines) -> int | None:
-        """Return the number of the first line of a source that the terminal has not shown. None: the source has not reached it yet.
+        """Return the index of the first line of `source` that was not shown yet, or None if `source` has not reached it.
 
-        That is the line after the last one shown. If this has no unique text, or contains a time, the numbers of the lines decide.
+        The last line shown is matched by its text. If that is ambiguous or differs, for example by a timestamp, line counts are used.
         """
         count, recent = self._count, self._recent
         if recent and recent.count(recent[-1]) == 1:

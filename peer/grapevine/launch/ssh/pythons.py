@@ -30,7 +30,7 @@ attempt() {{
 echo; echo "{missing}|$found|$old"; exit
 }}
 """
-#: The Pythons of the command `grapevine` and of the shell, also with the PATH of a login and of a terminal, where conda is activated.
+#: Tries the interpreter of the `grapevine` command, then `python3`, also in login and interactive shells, which activate conda.
 USUAL: Final = """
 attempt "$(sed -n '1s/^#!//p' "$(command -v grapevine)" 2>/dev/null)"
 attempt python3
@@ -45,7 +45,7 @@ class Search(NamedTuple):
 
     Attributes:
         pythons: The values of `--python`.
-        lack: What a Python lacks that is new enough and still fails, with the fix.
+        lack: Error text for an interpreter that is new enough but fails the check: what it lacks, and the fix.
     """
 
     script: str
@@ -62,7 +62,7 @@ class Search(NamedTuple):
 
 
 def agent_search(pythons: Sequence[str]) -> Search:
-    """Without `--python`, the same path as here comes first."""
+    """Return the search that starts the agent. Without `--python`, it first tries the local interpreter's path."""
     same = [sys.executable]
     with suppress(ValueError, RuntimeError):
         same.append(f"~/{Path(sys.executable).relative_to(Path.home())}")
@@ -73,7 +73,7 @@ def agent_search(pythons: Sequence[str]) -> Search:
 
 
 def installer_search(pythons: Sequence[str], program: str) -> Search:
-    """Without `--python`, the same version as here comes first, because the versions of the packages exist for it."""
+    """Return the search that starts the installer. Without `--python`, it prefers the local version, for which the pins exist."""
     start = f"-IB -c 'exec(open(3).read())' grapevine-installer 3<<'PROGRAM'\n{program}\nPROGRAM"
     script = _script(pythons, [f"python3.{sys.version_info.minor}"], "-I -c 'import json, venv, zlib'", start)
     return Search(script, pythons, "a part of the standard library; install all of Python there")

@@ -21,11 +21,11 @@ OUTSIDE: Final = "grapevine-outside"
 
 
 class Seen:
-    """The stamps of the files of one host.
+    """Tracks the size and modification time of one host's files.
 
     Attributes:
-        listed: In its last Listing.
-        fetched: When they were fetched.
+        listed: The values in its last Listing.
+        fetched: The values when each file was last fetched.
     """
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Results:
         notify: Shows a message.
 
     Attributes:
-        known: The stamps of the local files that a result may replace, because the script has had them or has written them.
+        known: Size and mtime of the local files that may be overwritten without a backup, because the script received or wrote them.
     """
 
     def __init__(self, folders: list[Path], checkpoints: Path | None, notify: Callable[[str], None]) -> None:
@@ -56,7 +56,7 @@ class Results:
         """Fetch the new files of a host, and delete those that its script has deleted again. Raise OSError, Lost or Unusable.
 
         Args:
-            lacking: Fetch only the files that no host has delivered, and those that this text names.
+            lacking: If set, fetch only files that no host has delivered, and those that this warning text mentions.
         """
         listed = (await connection.ask(Listing({}), Listing)).stamps
         listed = {name: now for name, now in listed.items() if name.startswith("/")}
@@ -78,7 +78,7 @@ class Results:
                     path.unlink()
 
     async def newest_checkpoint(self, connection: Connection) -> str:
-        """Return the name of the newest checkpoint of a host; a later one has a larger name. Empty: it has none, or is lost."""
+        """Return the name of a host's latest checkpoint, or "" if it has none or is lost. Later checkpoints sort higher."""
         with suppress(Lost, Unusable):
             listed = (await connection.ask(Listing({}), Listing)).stamps
             return max(
@@ -101,7 +101,7 @@ class Results:
         return True
 
     async def _fetch(self, connection: Connection, names: list[str]) -> list[str]:
-        """Return the names of the files that have arrived."""
+        """Download files, and return the names of those that arrived."""
         receiver, arrived, errors = Receiver(self._back_up), list[str](), list[OSError]()
         wanted = set(names)
 
@@ -137,7 +137,7 @@ class Results:
         return arrived
 
     def _stays_inside(self, link: Path, target: str) -> bool:
-        """Return whether a link leads into the copied folders. Through another one, a later run could write anywhere."""
+        """Return whether a symlink points into the copied folders. Any other symlink would let a later run write anywhere."""
         if ".." in dropwhile(lambda step: step == "..", Path(target).parts):  # it may follow a link
             return False
         path = Path(os.path.normpath(link.parent.resolve() / target))
@@ -167,7 +167,7 @@ class Results:
         return self._folders[0].joinpath(OUTSIDE, *(step for step in steps if step != ".."))
 
     def _back_up(self, new: Path, target: Path) -> None:
-        """Keep a file that the script has not seen. With `python`, it might have appended to it, or chosen another name."""
+        """Back up a local file that the script never saw. Run locally, it might have appended to it or chosen another name."""
         is_checkpoint = target.parent == self._checkpoints and any(map(target.match, CHECKPOINTS))
         if is_checkpoint or target.is_symlink() or not target.is_file():
             return

@@ -24,13 +24,13 @@ from grapevine.security.site_seed import NONCE
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.passed_signals import FOR_SCRIPT
 
-#: The pause between two connections grows from the first number of seconds to the second.
+#: Exponential backoff between connection attempts: the initial and the maximum delay, in seconds.
 FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
 #: If the other hosts fail within this many seconds too, the cause is the script.
 SAME_ERROR_SECONDS: Final = 3.0
 #: After an error before the first step, the other hosts have this many seconds to run a step, or to fail too.
 FIRST_STEP_SECONDS: Final = 30.0
-#: After this many seconds without a message of a host, the terminal follows another one. ssh gives up much later.
+#: The terminal switches to another host after this many seconds of silence. ssh times out much later.
 QUIET_SECONDS: Final = 5.0
 #: The maximum number of restarts of a host after errors of its script. A kill counts only if no other host survives it.
 MAX_RESTARTS: Final = 3
@@ -38,7 +38,7 @@ MAX_RESTARTS: Final = 3
 STABLE_SECONDS: Final = 60.0
 #: How long the launcher tries to connect if all hosts are lost.
 LOST_SECONDS: Final = 600.0
-#: Another start would fail too, or would undo a signal of the user.
+#: Exit codes that prevent a restart, because it would fail again or override the user's signal.
 FINAL_CODES: Final = (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE, *(128 + sign for sign in FOR_SCRIPT))
 MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
 OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkpoint belongs to a different run")
@@ -48,9 +48,9 @@ class Supervisor:
     """Starts, monitors and restarts the script on all hosts.
 
     Attributes:
-        attempts: The current one of each host, the oldest first.
+        attempts: Each host's current attempt, oldest first.
         changed: Set after each event.
-        is_ending: Whether no host starts any more.
+        is_ending: Whether the run is shutting down, so that no script is started any more.
         code: The exit code of the last failure.
         last_codes: The exit code of the last script on each host.
     """
@@ -67,11 +67,11 @@ class Supervisor:
         self._numbers: dict[Host, range] = {}  # for `{peer}`
         self._joined: set[str] = set()
         self._peers: int | None = None  # the size of a gossip run
-        self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # the last line of each
+        self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # each error's last line
         self._states = dict.fromkeys(job.hosts, "starting")  # or "lost", or "done"
         self._cluster = ""  # the address of the host that has started first
         self._ran_at: float | None = None
-        self._first_has_begun = asyncio.Event()  # or has failed
+        self._first_has_begun = asyncio.Event()  # also set if the first host failed
         self._held: Attempt | None = None  # it has begun the run, and others have yet to join
 
     @property
@@ -130,7 +130,7 @@ class Supervisor:
     # the first start
 
     async def _survey(self, found: Mapping[Host, tuple[Connection, Ready]]) -> dict[Host, str]:
-        """Connect the hosts to each other. Return the problems of those that must stay out. Raise ConfigError."""
+        """Set up connectivity between the hosts, and return the reason for each excluded host. Raise ConfigError."""
         absent = sum(host.slots or 1 for host, state in self._states.items() if state == "lost" and host not in found)
         named = await self._network.survey({host.name: each for host, each in found.items()}, expects_more=absent > 0)
         # A host that was lost during the survey connects again.
@@ -206,7 +206,7 @@ class Supervisor:
         self._states[host] = "done"
 
     async def _run_once(self, host: Host, connection: Connection, ready: Ready, *, is_late: bool) -> None:
-        """Run the script, and return if it should start again. Else keep the connection for the results. Raise Lost or Unusable."""
+        """Run the script once. Return only if it should restart; otherwise stay connected for the results. Raise Lost or Unusable."""
         if not is_late and not self._is_first(host):
             await self._first_has_begun.wait()
         while not self._may_start(host):
@@ -258,7 +258,7 @@ class Supervisor:
         return given.get("partition") == "own" and "min_peers" not in given
 
     def _end_without(self, host: Host, code: int) -> None:
-        """End a run that has not begun, if it would wait in vain for the data of this host."""
+        """Abort a run that has not started if it requires this host's private data."""
         if self._needs_all and not (self.is_ending or any(each.peer for each in self.attempts)):
             self.is_ending, self.code = True, code
             self._terminal.notify(
@@ -266,7 +266,7 @@ class Supervisor:
             )
 
     def _may_start(self, host: Host) -> bool:
-        """A host that has had an error lets another one begin the run, so that it does not end that run again."""
+        """Return whether a host may start now. One that failed before lets a healthy host start the run, to avoid ending it again."""
         if self.is_ending or self.finished:
             return False
         has_better = any(state == "starting" and not self._errors[each.name] for each, state in self._states.items())
@@ -329,7 +329,7 @@ class Supervisor:
             self.changed.set()
 
     def _find_early_ends(self) -> None:
-        """With gossip, scripts can have different numbers of steps, but only those with the mean model have reached the end."""
+        """Mark scripts that exited with fewer steps than others. With gossip, only those without the averaged model count as early."""
         most = max((each.steps for each in self.attempts if not (each.differs or each.is_dropped)), default=0)
         for each in () if self.is_ending else self.finished:
             if each.steps < most and (each.lacks_mean or not self._job.options.is_gossip):
@@ -342,7 +342,7 @@ class Supervisor:
             self._terminal.follow(min(ranked, key=lambda each: each.is_silent))
 
     def _check_founder(self) -> None:
-        """Start the hosts again that wait for a cluster which no longer exists."""
+        """Restart the hosts that are waiting for a cluster that no longer exists."""
         running = self.running
         if not self.is_ending and not any(each.begins or each.peer for each in running):
             for each in running:
@@ -397,5 +397,5 @@ class Supervisor:
             await asyncio.sleep(0.1)
 
     def _will_fail(self, attempt: Attempt, error: str) -> bool:
-        """Return whether an attempt has only just begun, after its host has had the same error."""
+        """Return whether an attempt is likely to fail: it started recently, and its host had the same error before."""
         return error in self._errors[attempt.name] and time.monotonic() < attempt.began_at + STABLE_SECONDS

@@ -23,10 +23,11 @@ LEFT_OUT: Final = b"\ngrapevine: some output was dropped, because it was not rea
 class Terminal:
     """Shows and logs the output of the hosts.
 
-    Raises ConfigError.
-
     Attributes:
         shown: The attempt that the terminal follows.
+
+    Raises:
+        ConfigError: The log files can't be opened.
     """
 
     def __init__(self, names: list[str], log_dir: Path | None) -> None:
@@ -58,7 +59,7 @@ class Terminal:
         """Handle output of any host.
 
         Args:
-            number: The stream's number.
+            number: 1 for stdout, 2 for stderr.
         """
         self.log(attempt.name, data)
         if number == 2:
@@ -111,7 +112,7 @@ def for_launcher(notice: str, hosts: Mapping[str, str]) -> str:
     """Rewrite the notice of a host for the terminal of the launcher.
 
     Args:
-        hosts: Their names, by the ids of their peers.
+        hosts: Host names by peer id.
     """
     notice = re.sub(r"; other hosts can join at \S+$", "", notice)  # the launcher chooses these addresses
     if " between peers " not in notice:

@@ -12,7 +12,7 @@ from typing import Final
 from grapevine.launch.ssh.messages import Part
 
 PART_BYTES: Final = 1 << 18
-#: A smaller file is sent also while it grows, as a log does. A larger one is sent when it is complete.
+#: Files up to this size are sent even while they grow, as logs do. Larger ones are sent once they stop changing.
 SMALL_BYTES: Final = 1 << 20
 #: A copy of the constant of the checkpoints, because the installer runs this module on hosts without Grapevine.
 LOG_SUFFIX: Final = ".ckptlog"
@@ -26,13 +26,13 @@ def checkpoint_files(folder: Path) -> list[Path]:
 
 
 def is_present(path: Path, remote: list[int]) -> bool:
-    """Return whether a host with this stamp has a file of a checkpoint. A longer log file contains the shorter one."""
+    """Return whether a host already has a checkpoint file, given its remote size and mtime. A longer log contains the shorter one."""
     local = stamp(path)
     return remote == local or (path.suffix == LOG_SUFFIX and remote[:1] > local[:1])
 
 
 def stamp(path: Path) -> list[int]:
-    """Return the size and the time of a file. Empty if there is none."""
+    """Return a file's size and modification time, or [] if it does not exist."""
     try:
         status = path.lstat()
     except OSError:

@@ -28,8 +28,8 @@ from grapevine_topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
 
-#: At its end, a peer sends the integer buffers of its model, such as counters, to the launcher. It does not send buffers with more elements
-#: than this. They are tables such as masks, which training does not change, so the launcher has the same values.
+#: Maximum size, in elements, of an integer buffer that a peer sends to the launcher on exit. Small buffers are counters. Larger ones are
+#: constant tables such as masks, which the launcher already has.
 MAX_INTEGERS: Final = 4096
 #: The length of the longest message, in bytes. A summary with the losses of 100,000 rounds has 3 MB.
 MAX_MESSAGE_BYTES: Final = 1 << 30
@@ -123,7 +123,7 @@ def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:
 
     Args:
         end: The socket to the launcher.
-        solved: Results of long computations for the schedule of exchanges, which the launcher makes once for all peers.
+        solved: Expensive parts of the communication schedule, precomputed once by the launcher.
     """
     # The terminal sends these signals to all processes. The peers ignore them, because the launcher stops the peers.
     for sign in STOPPING:

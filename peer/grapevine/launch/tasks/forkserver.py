@@ -83,8 +83,10 @@ def _choose_folder() -> None:
 
 @contextmanager
 def started_early(config: Config) -> Iterator[None]:
-    """Call `start_early`, and kill the fork server if the user interrupts this context. Otherwise it would first finish its imports, and
-    keep standard output open until then."""
+    """Start the fork server early, and kill it if the user interrupts the `with` block.
+
+    Otherwise it would keep standard output open until its imports finish.
+    """
     try:
         start_early(config)
         yield

@@ -140,7 +140,7 @@ class Launcher:
 
     @property
     def summaries(self) -> list[Mapping[str, Any]]:
-        """The summaries of all peers that have ended regularly."""
+        """The summaries of all peers that exited cleanly."""
         return [child.summary for child in self.children if child.summary is not None]
 
     def lost(self) -> dict[int, str]:
@@ -164,7 +164,7 @@ class Launcher:
                 raise Fatal(ExitCode.LOST, message)
 
     async def stop(self, reason: str, seconds: float = STOP_SECONDS, *, is_complete: bool = False) -> None:
-        """Stop all peers, and kill those that do not end in time. A second call does no harm.
+        """Stop all peers, and kill those that do not exit in time. Idempotent.
 
         Args:
             is_complete: Whether the training has reached its goal.

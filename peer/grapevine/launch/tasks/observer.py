@@ -30,9 +30,9 @@ class Observer:
         clients: The connections to all peers, in the order of their ids.
         models: [n, d] The newest complete model of each peer, in the same order; the row of a peer that never answered has no meaning.
         ready_at: The (monotonic) time at which training began.
-        answered: The peers that sent their model in the last `fetch`; the mean is over them.
+        answered: The peers that sent their model in the last `fetch`. Only these are averaged.
         statuses: The newest status of each peer.
-        shares_batches: Whether all peers run the same steps. Then only the peer with the most steps counts as answered; others may be late.
+        shares_batches: Whether training is synchronous. Then only the peer with the most steps is in `answered`, because others may lag.
     """
 
     clients: Sequence[PeerClient]
@@ -103,7 +103,7 @@ class Observer:
         return seen
 
     def final_models(self) -> dict[int, Tensor]:
-        """Return the model [d] of each peer that answered the last fetch. If the peers share their batches, all have the newest one."""
+        """Return the model [d] of each peer that answered the last fetch. With sharded batches, all get the latest one."""
         if self.shares_batches:
             return dict.fromkeys(self._reached, self.models[self.answered[0]])
         return {peer: self.models[peer] for peer in self.answered}

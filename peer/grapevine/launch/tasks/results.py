@@ -30,10 +30,10 @@ class Results:
     The constructor opens the files, so that an invalid path is reported at once, and raises ConfigError. Use this object in a `with` block.
 
     Attributes:
-        peer_config: The options for the peers, with the file for the model, which their web pages name.
+        peer_config: The peers' options, including the model path that their web pages show.
         fatal: The error that ended the run.
         seconds_to_target: After how many seconds of training the target loss was reached.
-        model_path: The written model.
+        model_path: Path of the saved model.
     """
 
     def __init__(self, config: Config, reporter: Reporter) -> None:
@@ -82,10 +82,11 @@ class Results:
     def connect(self, peer: int | None = None) -> None:
         """Connect to the tracker.
 
-        Raise ConfigError.
-
         Args:
             peer: The id of this peer, or None for a whole cluster.
+
+        Raises:
+            ConfigError: The tracker's library is missing or failed.
         """
         self._tracker = open_tracker(self.config, peer)
 
@@ -95,7 +96,7 @@ class Results:
             self._tracker.log(values, step)
 
     def check_target(self, loss: float, seconds: float) -> str:
-        """If a loss after this many seconds of training reaches the target, return the reason for the end of the run, else no text."""
+        """Return the stop reason if this loss, measured after `seconds` of training, reaches the target. Otherwise return ""."""
         target = self.config.target_loss
         if target is None or not loss <= target:  # the loss may be NaN
             return ""

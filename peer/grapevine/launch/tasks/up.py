@@ -57,7 +57,7 @@ from grapevine.wire.gossip_pb2 import State
 log = logging.getLogger("grapevine.run")
 
 T = TypeVar("T")
-#: With fewer samples at a time, the statistics of BatchNorm are so inexact that the model gets much worse.
+#: With smaller batches, BatchNorm statistics are so noisy that the model gets much worse.
 MIN_NORMED_SAMPLES: Final = 8
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
@@ -67,7 +67,7 @@ STATUS_SECONDS: Final = 0.5
 MAX_UNANSWERED = 5
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
 LIMIT: Final = "the limit of rounds or seconds was reached"
-#: After this many seconds, the user sees why the launcher waits. The time until each further message is twice as long.
+#: Seconds until the launcher prints why it is waiting. The interval doubles after each message.
 LONG_WAIT: Final = 5.0
 #: After the user has stopped the run, the evaluation of the final models ends after this many seconds.
 FINAL_EVALUATION_SECONDS: Final = 5.0
@@ -76,7 +76,7 @@ FINAL_FETCH_SECONDS: Final = 5.0
 
 
 def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> tuple[Task, int]:
-    """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector.
+    """Validate the options and load the data sets. Return the task, which caches them, and the size of the flattened model.
 
     Args:
         before_loading: Called after the checks that need no data.

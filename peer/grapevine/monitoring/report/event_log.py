@@ -17,19 +17,18 @@ from grapevine.members.script_status import ScriptStatus
 
 MAX_EVENTS = 200
 REPEAT_SECONDS = 120.0
-#: The log reports a peer as a straggler when it finishes less than STRAGGLES_BELOW of its batches. It reports that the peer keeps up again
-#: when the peer finishes more than KEEPS_UP_ABOVE of them.
+#: Hysteresis for straggler events: a peer becomes a straggler when it finishes less than STRAGGLES_BELOW of its batches, and recovers above
+#: KEEPS_UP_ABOVE.
 STRAGGLES_BELOW = 0.5
 KEEPS_UP_ABOVE = 0.75
 #: This many records or checks in a row must show a change before it is logged.
 IN_A_ROW = 2
-#: The log counts that peer A waits for peer B if A has spent more than this share of its recent time on waiting for B.
+#: Peer A counts as waiting for peer B if that took more than this fraction of its recent time.
 WAITS_ABOVE = 0.5
 #: The log reports a peer as stalled if its round lasts at least STALLED_SECONDS, and STALLED_FACTOR times as long as its previous round.
 STALLED_SECONDS = 15.0
 STALLED_FACTOR = 4.0
-#: If a peer is lost, this event replaces an event of these kinds about the same peer, which was the first sign of the loss. It must not be
-#: older than SIGN_SECONDS.
+#: Kinds of events that are early signs of a lost peer. The "lost" event replaces one that is at most SIGN_SECONDS old.
 FIRST_SIGNS = ("edge", "still", "straggler")
 SIGN_SECONDS = 30.0
 
@@ -77,7 +76,7 @@ class _Lasting:
 
     def __init__(self) -> None:
         self._checks: dict[Any, int] = {}
-        self.reported: set[Any] = set()  # the conditions of which `update` has returned the beginning, but not the end
+        self.reported: set[Any] = set()  # conditions that were reported and have not ended
 
     def update(self, present: Collection[Any], over: Collection[Any] | None = None) -> tuple[list[Any], list[Any]]:
         """Record one check, and return the newly confirmed conditions and the reported ones that ended.
@@ -104,7 +103,7 @@ class EventLog:
         self._shares_batches = shares_batches
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self._number = 0
-        # For each peer: how many of its last records in a row contradict that it is in `_stragglers`, or that it is not.
+        # For each peer, the number of consecutive records that disagree with its current straggler status.
         self._changed: dict[int, int] = {}
         self._stragglers: set[int] = set()
         self._steps: dict[int, _NewestRound] = {}
@@ -197,7 +196,7 @@ class EventLog:
                 self.add("back", j, f"peers {i} and {j} are connected again", at)
 
     def _add_lost(self, peer: int, at: float) -> None:
-        """Log that a peer is lost. This event replaces the latest sign of the loss, also on open pages."""
+        """Log that a peer is lost. The event replaces the latest early sign of this failure, also on open pages."""
         signs = [e for e in self.events if e.peer == peer and e.kind in FIRST_SIGNS and at - e.at <= SIGN_SECONDS]
         self.add("lost", peer, f"peer {peer} is lost", at)
         if signs and self.events[-1].times == 1:
@@ -213,11 +212,14 @@ class EventLog:
         self._alone.reported.discard(peer)
 
     def check_waiting(self, members: Collection[Member], at: float) -> None:
-        """Log each peer for which at least half of the other peers wait, now or during most of their recent rounds. members: the newest
-        records of all peers.
+        """Log each peer that at least half of the others are waiting for, now or during most of their recent rounds.
 
-        With the closing policy `barrier`, this is the only sign of a slow peer. Each round lasts until the slow peer has finished its
-        batch, so its record never shows an unfinished one."""
+        With the closing policy `barrier`, this is the only sign of a straggler. Each round waits for its whole batch, so its record never
+        shows an unfinished one.
+
+        Args:
+            members: The latest records of all peers.
+        """
         waits = {
             slot: {*digest.waits_for, *(j for j, share in digest.waited_for.items() if share > WAITS_ABOVE)}
             for slot, digest in ((member.slot, member.digest) for member in members)

@@ -56,8 +56,10 @@ class RecentRounds:
         )
 
     def _spread(self, since: float, typical: float) -> Digest:
-        """If the current round is overdue, spread the recent rates and shares of time over its `since` seconds too. Otherwise they would
-        stay as high as in the previous round until it ends."""
+        """Scale down the recent rates and time fractions if the current round, now `since` seconds long, is overdue.
+
+        Otherwise a stalled peer would keep reporting its previous throughput.
+        """
         recent = self._recent
         if not self._before[0] or since <= max(OVERDUE_ROUNDS * typical, OVERDUE_SECONDS):
             return recent
@@ -106,10 +108,11 @@ def mean_loss(losses: Iterable[tuple[float, float]]) -> float:
 
 
 class LossCurve:
-    """A loss curve with at most `capacity` points. When it is full, it deletes every second point, and from then on keeps only every second
-    new point.
+    """A loss curve with at most `capacity` points. It halves its resolution whenever it is full.
 
-    latest: the newest point, which `points` may not contain."""
+    Attributes:
+        latest: The most recent point, which `points` may not contain.
+    """
 
     def __init__(self, capacity: int = 512) -> None:
         self.points: list[Point] = []

@@ -35,20 +35,25 @@ class Exchanges:
 
 @dataclass(slots=True)
 class Totals:
-    """The totals of one peer over all rounds since its process began.
+    """A peer's cumulative statistics since its process started.
 
-    - quota: the number of chunks in a full round.
-    - first_round: the number of the first round of this process. It is not 0 if the peer was restarted.
-    - rounds: the number of rounds that this process has finished.
-    - last_round_ended: the end of the last one, in seconds of training.
-    - weight: how strongly the data of this peer has influenced the model, as a number of full batches.
-    - rounds_alone: for how many rounds the peer has trained alone, because all its exchanges were dropped. Rounds without an exchange do
-      not count, and exchanges with neighbours that have left the run do not count either.
-    - neighbor_distance: the distance between its model and those of its neighbours in the last exchange, None before the first one.
-    - closed_by: for each peer, how many rounds it was the first to close.
-    - waited_for: for each peer, how many seconds this peer waited until it had finished its batches.
-    - seconds_computing, seconds_waiting, seconds_exchanging, seconds_mixing, seconds_other: the parts of the whole time until the end of
-      the last round. seconds_in_rounds: the same time without the pauses between the rounds.
+    Attributes:
+        quota: Chunks in a full round.
+        first_round: Index of this process's first round, which is not 0 after a restart.
+        rounds: Rounds that this process finished.
+        last_round_ended: End of the last round, in seconds of training.
+        weight: Influence of this peer's data on the model, in full batches.
+        neighbor_distance: Distance between its model and its neighbours' at the last exchange, or None before the first.
+        rounds_alone: Consecutive rounds in which all exchanges were dropped. Rounds without exchanges, and neighbours that left the run,
+            are ignored.
+        closed_by: For each peer, the number of rounds that it closed first.
+        waited_for: For each peer, the seconds spent waiting for it to finish its batches.
+        seconds_computing: Time spent computing gradients.
+        seconds_waiting: Time spent waiting for rounds to close.
+        seconds_exchanging: Time spent on communication.
+        seconds_mixing: Time spent mixing models.
+        seconds_other: All remaining time up to the end of the last round.
+        seconds_in_rounds: Total time without the pauses between rounds.
     """
 
     quota: int

@@ -25,7 +25,7 @@ from grapevine.wire.gossip_pb2 import StatusReply
 
 #: The loss of a model over time.
 Curve: TypeAlias = Sequence[Observation]
-#: If more peers than this were lost, the summary explains only the losses of the first ones.
+#: Maximum number of lost peers for which the summary gives a reason.
 MAX_LOST = 3
 #: How often a line or a JSON event shows the progress.
 EVERY_SECONDS = 2.0

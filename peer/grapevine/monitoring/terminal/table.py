@@ -31,7 +31,7 @@ from grapevine.transport.records import decode_script, state_name
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 SECONDS = 5.0
-#: The legend of the table contains this text: the time span to which rates and shares of time refer.
+#: Legend text for the time window of the rates and time fractions.
 RECENT = f"of the last {SECONDS:g} s"
 #: The largest number of statuses of a peer that are kept.
 MAX_STATUSES = 64

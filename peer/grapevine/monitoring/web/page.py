@@ -37,8 +37,10 @@ def load_page() -> Page:
 
 
 def _constants() -> dict[str, object]:
-    """Return the constants of the script that are also in the Python code. FURTHER has the names of the figures in `/state` for which the
-    script has no column of its own."""
+    """Return the constants that the page's JavaScript shares with Python.
+
+    FURTHER lists the statistics in `/state` that have no dedicated column.
+    """
     shown = (figure.metadata["state"] for figure in fields(PeerSummary))
     return {
         "REASONS": CLOSE_REASONS,

@@ -42,7 +42,7 @@ UPDATE_SECONDS: Final = 1.0
 #: A connection is closed if the client has not sent a complete request after this number of seconds.
 REQUEST_SECONDS: Final = 30.0
 
-#: The state with which event streams begin is converted to JSON at most once in this many seconds, even if many browsers connect at once.
+#: How long the JSON of the full state is cached, in case many browsers connect at once.
 FULL_STATE_SECONDS: Final = 0.25
 
 #: A client is disconnected if it has not read all data that were sent to it after this number of seconds.

@@ -18,7 +18,7 @@ from grapevine.launch.ssh.messages import Installed, Message, Output, Part, Prog
 from grapevine.launch.ssh.pythons import installer_search
 from grapevine.launch.ssh.terminal import Terminal
 
-#: The modules that a host gets as text, each after those that it imports. The local host may be unable to import them.
+#: Modules that are sent to a host as source, in dependency order. The local host may be unable to import them.
 MODULES: Final = (
     "system.version",
     *(
@@ -33,7 +33,7 @@ for name, source in {sources!a}:
     exec(compile(source, name, "exec"), vars(module))
 module.main()
 """
-#: The pause between two lines of progress, and between two equal ones.
+#: Minimum seconds between two progress lines, and between two identical ones.
 PROGRESS_SECONDS, SAME_SECONDS = 5.0, 30.0
 INSTALL_HOURS: Final = 4
 
@@ -55,7 +55,7 @@ class Installations:
             terminal.notify(notice)
 
     async def prepare(self, name: str) -> str:
-        """Return the Python of a host's environment, when that is complete. Raise Lost or Unusable."""
+        """Install the environment on a host, and return the path of its interpreter. Raise Lost or Unusable."""
         began = time.monotonic()
         try:
             async with connect(name, self._search) as connection, asyncio.timeout(3600 * INSTALL_HOURS):
@@ -89,7 +89,7 @@ class Installations:
                 self._show(name, text)
 
     def _show(self, name: str, state: str) -> None:
-        """Show one line for all hosts, if it is time."""
+        """Print one rate-limited progress line for all hosts."""
         self._states[name] = state
         groups: dict[str, list[str]] = {}
         for host, each in sorted(self._states.items()):

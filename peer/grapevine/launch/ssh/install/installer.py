@@ -1,8 +1,9 @@
-"""The process that makes the environment on a host. It imports only Python's own modules, and those that client.py sends with it.
+"""Builds the virtual environment on a host. It imports only the standard library and the modules that client.py sends along.
 
 An environment has two layers, and each is named by a hash of its content. The base has the packages from an index. A small layer inside it
 has Grapevine and the other packages from the launcher, so a change of these does not install torch again. Neither replaces a package that
-a running script may use. A new base gets the unchanged packages of earlier ones as hard links."""
+a running script may use. A new base gets the unchanged packages of earlier ones as hard links.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +43,7 @@ STATE: Final = "left-out.json"
 
 
 def _left_out(layer: Path) -> list[str] | None:
-    """Return None if the layer does not exist, or is incomplete."""
+    """Return the packages that failed to install in a layer, or None if the layer is missing or incomplete."""
     with suppress(OSError, ValueError):
         if (layer / "bin/python").exists():
             return list(json.loads((layer / STATE).read_text()))
@@ -51,7 +52,7 @@ def _left_out(layer: Path) -> list[str] | None:
 
 @contextmanager
 def _building(layer: Path, packages: list[str]) -> Iterator[list[str]]:
-    """Yield the packages that a layer lacks. The block leaves those in the list that it can't install."""
+    """Create a layer if needed, and yield the list of its missing packages. The caller removes those that it installs."""
     try:
         if (lacking := _left_out(layer)) is None:
             venv.create(layer, clear=True, symlinks=True)  # without pip, this works without Debian's python3-venv
@@ -65,7 +66,7 @@ def _building(layer: Path, packages: list[str]) -> Iterator[list[str]]:
 
 
 def _share(file: Path, old: Path, new: Path) -> None:
-    """Give a layer the file of another one, unless it has its own. A script gets the Python of its layer."""
+    """Link a file from layer `old` into `new`, unless it exists there. Scripts are copied, with their shebang rewritten."""
     if (own := new / file.relative_to(old)).exists():
         return
     own.parent.mkdir(parents=True, exist_ok=True)
@@ -79,13 +80,13 @@ def _share(file: Path, old: Path, new: Path) -> None:
 
 
 class Environment:
-    """The environment of a plan on this host. Raises OSError."""
+    """The virtual environment for an installation plan on this host. Raises OSError."""
 
     def __init__(self, link: Link, plan: Install) -> None:
         self._link, self._plan = link, plan
         cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "grapevine-environments").expanduser().absolute()
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Hosts with one home folder share an environment if they are alike, and if its file system has locks.
+        # Hosts with a shared home folder share an environment if their Python and platform match, and the file system supports locks.
         kind = [os.path.realpath(sys.executable), sys.version_info[:2], platform.machine(), platform.libc_ver()]
         with (cache / "probe.lock").open("a+") as probe:
             try:
@@ -102,7 +103,7 @@ class Environment:
         if before := {layer: stamp(layer / STATE) for layer in layers if _left_out(layer) != []}:
             with self._locked() as pip:
                 for layer, make in layers.items():
-                    # If another host has just tried the packages that are left out, this one does not.
+                    # Do not retry failed packages if another host just retried them.
                     if _left_out(layer) is None or stamp(layer / STATE) == before.get(layer):
                         make(pip)
         return self._top / "bin/python"
@@ -132,14 +133,14 @@ class Environment:
             if plan.requirements:
                 self._install_requirements(pip)
                 return
-            # Without dependencies, pip also copies an environment whose versions contradict each other.
+            # With --no-deps, pip can also reproduce an environment that has conflicting versions.
             pins = sorted({*lacking} & {*plan.pins}, key=lambda each: (name_of(each) not in plan.needed, each))
             failed = pip.install_each(base, pins, "--no-deps", "--ignore-installed")
             if is_new or {*failed} != {*lacking}:
                 lacking[:] = failed + self._install_for_other_builds(pip) + self._install_for_platform(pip)
 
     def _link_earlier(self, lacking: list[str]) -> None:
-        """Take the packages that an earlier base has in the same version, and remove them from the list."""
+        """Hard-link packages of the same version from earlier base layers, and remove them from `lacking`."""
         for earlier in self._base.parent.glob(f"{self._kind}-*"):
             if earlier == self._base or _left_out(earlier) is None:
                 continue
@@ -169,9 +170,10 @@ class Environment:
             raise Failure(f"it can't install the requirements together with those of Grapevine\n{errors}")
 
     def _install_for_other_builds(self, pip: Pip) -> list[str]:
-        """Install the dependencies of the packages that have another build than on the launcher. Return the pins of those that fail.
+        """Install the dependencies of packages whose build differs from the launcher's. Return the pins of those that fail.
 
-        The launcher's versions must give way here: they can be those of another CUDA."""
+        This may override the launcher's pinned versions, which can belong to a different CUDA release.
+        """
         builds = {name_of(pin): pin for pin in self._plan.pins if re.fullmatch(r"\S+==\S+\+\S+", pin)}
         present = [f"{name_of(each.name)}=={each.version}" for each in distributions(path=[str(site_of(self._base))])]
         others = sorted(each for each in present if builds.get(name_of(each), each) != each)
@@ -226,7 +228,7 @@ def main() -> None:
         plan = link.requests.get()
         os.environ.update(plan.variables)
         link.send(Installed(str(Environment(link, plan).make()), []))
-        time.sleep(SILENT_SECONDS)  # the launcher closes the connection first, or it might take the end for a loss
+        time.sleep(SILENT_SECONDS)  # let the launcher close first, or it might report a lost connection
     except OSError as error:
         link.send(disk_failure(error))
     except Exception as error:

@@ -41,9 +41,9 @@ class Pip:
     """Runs pip with the user's settings for indexes, but lets it write only into the cache.
 
     Args:
-        work: Its current and temporary folder.
-        lock: A descriptor that it inherits, so that no other installation begins while it lives.
-        needed: The names of the packages without which no script runs.
+        work: pip's working and temporary folder.
+        lock: A lock descriptor that pip inherits, so that no other installation starts while it runs.
+        needed: Names of the packages that Grapevine requires.
     """
 
     def __init__(self, link: Link, needed: Sequence[str], work: Path, lock: int) -> None:
@@ -51,7 +51,7 @@ class Pip:
 
     @cached_property
     def _program(self) -> Path:
-        """The host's own pip fits its Python best. This file of pip runs it in any environment."""
+        """Path of pip's runner script, which works in any environment. The host's own pip is preferred, as it matches its Python."""
         spec = find_spec("pip")
         if spec and spec.origin and (own := Path(spec.origin).with_name("__pip-runner__.py")).exists():
             return own
@@ -63,7 +63,7 @@ class Pip:
         return self._work / "program/pip/__pip-runner__.py"
 
     def run(self, layer: Path, *words: str) -> str:
-        """Install into a layer. Return the errors, or nothing after a success."""
+        """Run `pip install` in a layer. Return its errors, or "" on success."""
         places = "--no-user", "--target=", "--root=/", f"--prefix={layer}", f"--cache-dir={self._work.parent / 'pip'}"
         quiet = "--no-input", "--no-color", "--disable-pip-version-check", "--no-warn-script-location"
         command = [str(layer / "bin/python"), "-IuB", str(self._program), "install", "--no-compile", *places, *quiet]
@@ -92,7 +92,7 @@ class Pip:
                     process.wait()
         if process.returncode and (full := re.search("No space left on device|Disk quota exceeded", output)):
             raise OSError(f"{full[0]}: {layer}")
-        if process.returncode < 0:  # a package may be half there
+        if process.returncode < 0:  # a package may be partially installed
             raise Failure(f"pip was killed by signal {-process.returncode}; the host may lack memory")
         return _errors(output) if process.returncode else ""
 
@@ -125,10 +125,11 @@ class Pip:
 
 
 def _progress(output: str, before: int, now: int) -> str:
-    """Describe the state of pip.
+    """Return a progress message from pip's output.
 
     Args:
-        before, now: The numbers of packages in the layer.
+        before: The number of packages in the layer when pip started.
+        now: The current number.
     """
     if names := re.search("Installing collected packages: (.*)", output):
         return f"{now} of {max(before + len(names[1].split()), now)} packages"

@@ -86,7 +86,7 @@ def make_plan(file: Path | None, variables: Mapping[str, str]) -> Plan:
 
 
 def _pin(package: Distribution) -> str | None:
-    """Return the requirement for the same version. None: the package is sent, because an index may have another one with its name."""
+    """Return a requirement that pins this version, or None if the package must be sent because an index may have a namesake."""
     source = origin(package)
     url = source.get("url", "")
     if source and not (url.endswith(".whl") and is_compiled(package)):

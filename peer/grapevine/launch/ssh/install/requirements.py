@@ -25,9 +25,10 @@ class Requirements:
         installed: The packages of the local host.
 
     Attributes:
-        lines, constraints: For pip.
-        own: The packages that the hosts get from the local host, with their extras.
-        files: The archives that are sent, by their paths in the folder where pip runs.
+        lines: Lines of the requirements file for pip.
+        constraints: Lines of the constraints file for pip.
+        own: The packages that are sent from the local host, with their extras.
+        files: The archives to send, by their path relative to pip's working folder.
     """
 
     def __init__(self, installed: Mapping[str, Distribution]) -> None:
@@ -57,7 +58,7 @@ class Requirements:
                 lines += self._requirement(value if option == "e" else line)
 
     def send_folder(self, place: str, start: Path) -> str | None:
-        """Add a folder of wheels to the files to send, and return its path for pip. None: it is a URL, or an absolute path of the host."""
+        """Add a folder of wheels to the upload. Return its path for pip, or None for a URL or an absolute path on the host."""
         if Path(place).is_absolute() or not (start / place).is_dir():
             return None
         self.files |= {f"links/{each.name}": each for each in (start / place).iterdir() if each.name.endswith(ARCHIVES)}

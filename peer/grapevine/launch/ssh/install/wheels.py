@@ -89,8 +89,12 @@ def _recorded(package: Distribution, stem: str) -> Iterator[tuple[str, Path]]:
 
 
 def _sources(package: Distribution, prefix: str) -> tuple[dict[str, Path], list[str]]:
-    """Return the files of an editable installation by their names in the wheel, and its folders for `sys.path` that a host has completely
-    in its copy of the current folder. A script imports from there, so that paths relative to `__file__` work."""
+    """Collect the sources of an editable installation.
+
+    Returns:
+        Its files by their names in the wheel, and the `sys.path` folders that the host's copy of the working folder fully contains. Scripts
+        import from those, so that paths relative to `__file__` work.
+    """
     files, is_copied = dict[str, Path](), dict[Path, bool]()
     for name, top in _top_modules(package):
         found = package_files(top)

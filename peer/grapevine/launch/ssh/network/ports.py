@@ -133,7 +133,7 @@ def _serve(listener: socket.socket, handle: Callable[[socket.socket], None]) -> 
         while listener.fileno() != -1 and room.acquire():
             try:
                 threading.Thread(target=run, args=(listener.accept()[0],), daemon=True).start()
-            except OSError:  # errors such as a lack of file descriptors pass
+            except OSError:  # errors such as running out of file descriptors are transient
                 room.release()
                 time.sleep(RETRY_SECONDS)
 

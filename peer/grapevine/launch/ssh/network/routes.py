@@ -14,7 +14,7 @@ class Endpoint(NamedTuple):
 
     Attributes:
         public: The address that other hosts dial.
-        listen: Where their connections arrive.
+        listen: The local bind address for these connections.
     """
 
     public: str
@@ -25,7 +25,7 @@ class Joining(NamedTuple):
     """Describes how a host joins the run.
 
     Attributes:
-        addresses: For `--join`.
+        addresses: The values of `--join`.
         awaited: The addresses of the running hosts, if this one must wait until they connect to it.
     """
 
@@ -78,7 +78,7 @@ class Routes:
         return all(each >= self.callers.keys() for each in self.callers.values())
 
     def choose_hub(self) -> tuple[str | None, set[str]]:
-        """Return the host that most others reach, and these hosts. The hub is None if more hosts reach the launcher."""
+        """Return the host that most hosts can reach, and the set of those hosts. The hub is None if more can reach the launcher."""
         choices: list[tuple[str | None, set[str]]] = [*self.callers.items(), (None, set(self.entrances))]
         return max(choices, key=lambda item: len(item[1]))
 

@@ -28,7 +28,7 @@ class Network:
         self._has_tunnels = self._needs_tunnels = False
 
     async def survey(self, found: Mapping[str, tuple[Connection, Ready]], *, expects_more: bool) -> dict[str, str]:
-        """Return the problems of the hosts that must stay out.
+        """Probe connectivity, open tunnels if needed, and choose a hub. Return the reason for each host that must be excluded.
 
         Args:
             expects_more: Whether other hosts may come later.
@@ -36,7 +36,7 @@ class Network:
         answers = await self._probe(found) if len(found) > 1 else {}
         for name, (_, ready) in found.items():
             self.routes.add_probes(name, ready, answers)
-        # Also with a hub: the tunnels keep the others connected if it fails. A late host may reach nobody.
+        # Open tunnels even if there is a hub, to keep the others connected if it fails. A late host may not reach any other directly.
         self._has_tunnels = expects_more or not self.routes.is_mesh
         reasons = await asyncio.gather(*(self._open_tunnel(name, *each) for name, each in found.items()))
         for name, (connection, _) in found.items():

@@ -21,11 +21,11 @@ from grapevine.security.secret import VARIABLE
 from grapevine.system.event_loop import first_of
 from grapevine.system.exit_codes import ConfigError
 
-#: The forwardings of the user's configuration may fail, because the agent's connection has their ports. Ours reports a failure as INFO.
+#: Port forwardings from the user's ssh config may fail, because the agent's connection holds their ports. ssh logs our failure at INFO.
 TUNNEL_OPTIONS: Final = (*OPTIONS, "ExitOnForwardFailure=no", "ClearAllForwardings=no", "LogLevel=INFO")
 #: sshd refuses a port that is in use and a forbidden one in the same way, so several random ports are tried.
 PORTS, NUM_TRIES = range(20000, 32768), 3
-#: The pause between two attempts grows by the first number of seconds, up to the second.
+#: Linear backoff between attempts: the increment and the maximum, in seconds.
 FIRST_PAUSE, LAST_PAUSE = 0.5, 10.0
 #: The time limit for a command of ssh that opens no connection.
 LOCAL_SECONDS: Final = 5.0
@@ -102,7 +102,7 @@ async def setting(name: str, key: str) -> str:
     """Return a value of ssh's configuration for a destination, or "".
 
     Args:
-        key: In lower case.
+        key: The option's name, in lower case.
     """
     lines = (await _ask_ssh("-G", "--", name)).splitlines()
     return next((line.partition(" ")[2] for line in lines if line.startswith(f"{key} ")), "")
@@ -110,7 +110,7 @@ async def setting(name: str, key: str) -> str:
 
 @asynccontextmanager
 async def _tunnel(name: str, port: int, target: int) -> AsyncIterator[asyncio.StreamReader]:
-    """Yield the output of ssh while a port of a host leads to one of the local host. Raise Lost or Unusable."""
+    """Forward a remote port to a local one inside a `with` block, and yield ssh's output. Raise Lost or Unusable."""
     forwarding = f"-R127.0.0.1:{port}:127.0.0.1:{target}"
     options = [f"-o{option}" for option in TUNNEL_OPTIONS]
     try:
