@@ -31,7 +31,7 @@ from grapevine.system.own_process import command, print_notice
 
 #: These modules wait for the child that they start.
 WAITING: Final = ("subprocess", "accelerate.commands.launch")
-#: The options of Python that a child may have.
+#: The interpreter options that a child's command line may contain.
 FLAGS: Final = ("-u", "-B", "-O", "-OO", "-s")
 MAY_TRAIN: Final = re.compile(r"\.(py|sh)\b|\b(torchrun|accelerate|deepspeed)\b|python\S* (-u )?-m (?!pip\b)")
 NOT_SHARED: Final = (
@@ -136,7 +136,7 @@ class Children:
         return new
 
     def take_back(self) -> None:
-        """End the loan of the connections, if there is one. If the child has used them, this process leaves the cluster."""
+        """Reclaim the daemon connections from a child process. If the child trained with them, this process leaves the cluster."""
         borrower, self._borrower = self._borrower, None
         if self._unused.exists():
             self._unused.unlink()
@@ -163,7 +163,7 @@ class Children:
 
 
 def _function_of(process: Any) -> str:
-    """Describe the function of a process of multiprocessing. Return "" for workers, such as those of a DataLoader."""
+    """Describe the target function of a `multiprocessing` process. Return "" for workers, such as those of a DataLoader."""
     target = getattr(process, "_target", None)
     if getattr(target, "__module__", "") == "torch.multiprocessing.spawn":
         target = process._args[0]

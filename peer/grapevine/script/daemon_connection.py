@@ -95,9 +95,15 @@ class DaemonConnection:
             self.num_others = self._joined.num_others
 
     def lend(self, for_calls: Connection, *, joins: bool) -> tuple[str, list[int]]:
-        """Return the variable with which a child process uses both connections, and the descriptors that it must inherit.
+        """Prepare to hand both daemon connections to a child process.
 
-        joins: whether the daemon joins the cluster before the first step."""
+        Args:
+            for_calls: The default engine's connection.
+            joins: Whether the daemon joins the cluster before the first step.
+
+        Returns:
+            The value of the child's environment variable, and the file descriptors that it must inherit.
+        """
         joined = self.join()._replace(num_others=self.num_others) if joins else None
         descriptors = [self._connection.fileno(), for_calls.fileno()]
         return LENT + json.dumps([descriptors, joined]), descriptors
@@ -163,11 +169,11 @@ class DaemonConnection:
         return LeftCluster()
 
     def allocate(self, num_elements: int) -> Tensor:
-        """Return a vector in memory that the daemon can use too."""
+        """Allocate a vector in memory that is shared with the daemon."""
         self.join()  # it is the daemon that deletes the file
         path = make_file(4 * num_elements)
         vector = map_vector(path, num_elements)
-        self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # the address of a deleted vector can return
+        self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # a freed vector's address can be reused
         self.send(SharedVectorFile(self.number_of(vector), str(path), num_elements))
         return vector
 

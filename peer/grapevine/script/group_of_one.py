@@ -1,4 +1,4 @@
-"""Lets a script that uses torch.distributed run as a group of one process, in which DistributedDataParallel only calls its module.
+"""Runs a torch.distributed script with world size 1, where DistributedDataParallel only calls the wrapped module.
 
 DDP's reducer would mistake the backward passes of shardability checks and shards for the script's own. With a world size of 1 it changes no
 gradient, so it is disabled, as under `no_sync`. DDP with a communication hook or a larger group keeps its reducer, and its forward passes
@@ -35,12 +35,12 @@ OTHER_PARALLELISM: Final = re.compile(
 PLAIN_HOOK: Final = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks.allreduce_hook"
 LIGHTNING: Final = ("lightning", "pytorch_lightning")
 
-_working: set[int] = set()  # the ids of the wrappers whose reducer works, and of these reducers
+_working: set[int] = set()  # the ids of the active reducers and of their DDP wrappers
 
 
 @contextmanager
 def group_of_one() -> Iterator[None]:
-    """Inside a `with` block, a group of one has its store in memory, and a transparent DDP."""
+    """Inside a `with` block, give process groups of size 1 an in-memory store, and make their DDP a pass-through."""
     with ExitStack() as stack:
         if dist.is_available():
             ddp: Any = DistributedDataParallel
@@ -94,8 +94,10 @@ def _full_name(code: object) -> str:
 
 
 def _in_memory(create: Method) -> Method:
-    """Give a group of one an in-memory store. Torch's would listen on all addresses, and on the same port in every process if the script
-    sets one."""
+    """Give a process group of size 1 an in-memory store.
+
+    Torch's store would listen on all addresses, and on the same port in every process if the script sets one.
+    """
 
     def new(hostname: str, port: int, rank: int, world_size: int, *args: Any, **options: Any) -> Any:
         if world_size == 1 and hasattr(dist, "HashStore"):  # Windows lacks it
@@ -115,7 +117,7 @@ def _examining(method: Method) -> Method:
 
 
 def _examine(ddp: Any) -> None:
-    """Let the reducer work if it can change gradients."""
+    """Keep DDP's reducer enabled if it can change gradients, through a communication hook or a world size above 1."""
     if id(ddp) in _working or not hasattr(ddp, "process_group"):
         return
     hook = communication_hook_of(ddp)

@@ -53,7 +53,7 @@ def _wait_for(daemon: subprocess.Popen[str]) -> None:
 
 
 def _without_wrapper(optimizer: Any) -> Optimizer:
-    """Return the optimizer of torch in one that a framework has wrapped, or else the same optimizer."""
+    """Unwrap an optimizer that a framework has wrapped. Other optimizers are returned unchanged."""
     is_wrapper = type(optimizer).__module__.partition(".")[0] in WRAPPING_PACKAGES
     inner: Optimizer = getattr(optimizer, "optimizer", optimizer) if is_wrapper else optimizer
     return inner

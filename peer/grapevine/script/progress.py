@@ -1,4 +1,4 @@
-"""Reports to the daemon on which device a script trains, and how far it is.
+"""Reports a script's device and training progress to the daemon.
 
 Nothing is patched for this. After a step of an optimizer, at most once a second, the module reads the counters of the object that runs the
 training: a Trainer of Hugging Face or Lightning, an Engine of Ignite, or else the open bars of tqdm."""
@@ -74,7 +74,7 @@ class ProgressReporter:
             return
         self._report_at = time.monotonic() + REPORT_SECONDS
         self._num_misses = 0 if (progress := self._of_framework()) else self._num_misses + 1
-        if self._num_misses.bit_count() == 1:  # a search among all objects can be slow, so the pauses double
+        if self._num_misses.bit_count() == 1:  # a heap scan can be slow, so back off exponentially
             self._runners = [(name, read, weakref.ref(each)) for name, read, each in _search()]
             progress = self._of_framework()
         devices = ", ".join(map(device_name, accelerators_of(parameters_of(optimizer))))
@@ -99,8 +99,11 @@ def running_frameworks() -> list[tuple[str, object]]:
 
 @contextmanager
 def counted_steps(path: str) -> Iterator[Callable[[int], None]]:
-    """Write the number of steps of all optimizers into a file after each of them. Yield a function that writes another number of steps,
-    for a script without an optimizer."""
+    """Write the total number of optimizer steps to a file after each step, inside a `with` block.
+
+    Yields:
+        A function that writes a given step count, for scripts without an optimizer.
+    """
     count, lock = 0, threading.RLock()
     with open(path, "wb", buffering=0) as file:
 
@@ -142,7 +145,7 @@ def _of_bars() -> float:
 
 @cache
 def device_name(device: torch.device) -> str:
-    """Return for instance "cuda:2 NVIDIA A100". The number is that on the host, also if the process sees only some of its GPUs."""
+    """Return a name such as "cuda:2 NVIDIA A100". The index is host-wide, even if only some GPUs are visible to the process."""
     index = device.index or 0
     visible = next((os.environ[name].split(",") for name in VISIBLE.get(device.type, ()) if name in os.environ), [])
     number = visible[index].strip()[:12] if index < len(visible) else index  # it can be a long UUID

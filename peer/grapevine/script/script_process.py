@@ -61,11 +61,11 @@ from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
 
-#: If ctrl-C arrives again within this many seconds, it is the same one.
+#: A second SIGINT within this many seconds counts as a duplicate of the first.
 SAME_SIGNAL_SECONDS: Final = 1.0
 #: How often this process checks that its parent runs, and reports its steps, in seconds.
 WATCH_SECONDS: Final = 0.25
-#: Tracebacks never contain calls in the files that start the script.
+#: Frames from these launcher files are removed from tracebacks.
 STARTING: Final = {"<frozen runpy>", runpy.__file__, __file__}
 FIXED_SIZE: Final = (
     "this error occurred in the first batch of which this peer received only a shard; if the script expects a fixed "
@@ -83,7 +83,7 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
     """
     name = words[0] if is_module or os.path.isfile(words[0]) else shutil.which(words[0]) or words[0]
     sys.argv = [name, *words[1:]]
-    gc.freeze()  # the cluster searches the objects of the script, and torch has ten times as many
+    gc.freeze()  # heap scans need only the script's objects, and torch has ten times as many
     if is_module:
         search_as_script(Path.cwd())
         runpy.run_module(name, run_name="__main__", alter_sys=True)
@@ -112,7 +112,7 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
 
 
 def _interrupt_once() -> Callable[[int, FrameType | None], None]:
-    """Return a handler of ctrl-C. This process can get the signal twice: from the terminal, and from the process that has started it."""
+    """Return a SIGINT handler that ignores duplicates. Both the terminal and the parent process may deliver the same ctrl-C."""
     last = -SAME_SIGNAL_SECONDS
 
     def interrupt(number: int, frame: FrameType | None) -> None:
@@ -126,7 +126,7 @@ def _interrupt_once() -> Callable[[int, FrameType | None], None]:
 
 
 def print_error(error: BaseException) -> None:
-    """Print an error and those that have caused it."""
+    """Print an exception and its chain of causes."""
     chained: BaseException | None = error
     seen: set[int] = set()
     while chained is not None and id(chained) not in seen:
@@ -137,7 +137,7 @@ def print_error(error: BaseException) -> None:
 
 
 def _without_own_calls(calls: TracebackType | None) -> TracebackType | None:
-    """Return a traceback without the calls inside Grapevine. If the error comes from there, the last one stays."""
+    """Remove Grapevine's frames from a traceback. If Grapevine raised the error, the innermost frame is kept."""
     found = []
     while calls is not None:
         path = calls.tb_frame.f_code.co_filename
@@ -212,7 +212,7 @@ def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[B
 
 
 def _hold(path: str, cluster: Cluster | None) -> None:
-    """After an error before the first step, wait until the launcher creates the file of HOLD."""
+    """After an error before the first step, wait up to HOLD_SECONDS for the launcher to create the file at `path`."""
     if cluster is not None and not cluster.has_trained:
         until = time.monotonic() + HOLD_SECONDS
         with suppress(KeyboardInterrupt):
@@ -230,7 +230,7 @@ def _code_after_signals() -> int:
 
 
 def main() -> NoReturn:
-    """Run the script, and exit like it."""
+    """Run the script, and exit with its exit code."""
     number, request, kind, *words = sys.argv[1:]
     signal.signal(signal.SIGINT, _interrupt_once())
     variable = os.environ.pop(DAEMON)

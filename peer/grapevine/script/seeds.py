@@ -34,8 +34,7 @@ def seed_generators(seed: int) -> None:
 
 @contextmanager
 def seeded_numpy() -> Iterator[None]:
-    """Inside a `with` block, give each new generator of numpy that has no seed one from the global generator, so that it is the same on all
-    peers."""
+    """Inside a `with` block, seed new unseeded numpy generators from the global one, so that they match on all peers."""
 
     def replace(make: Method) -> Method:
         return lambda seed=None: make(numpy.random.randint(1 << 31) if seed is None else seed)

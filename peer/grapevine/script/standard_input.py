@@ -27,9 +27,9 @@ BLOCK_BYTES: Final = 1 << 12
 POLL_SECONDS: Final = 0.02
 #: Another worker waits this long for the first one to begin a read. It may be the only one that reads, as after `select`.
 PATIENCE_SECONDS: Final = 30.0
-#: This file has the number of the chunk that the first worker has last begun to read.
+#: This file stores the index of the latest chunk that the first worker started to read.
 READING: Final = "reading"
-#: This file has the number of the oldest chunk that is left.
+#: This file stores the index of the oldest retained chunk.
 OLDEST: Final = "oldest"
 PATHS: Final = (0, "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0")
 MODES: Final = ("r", "rt", "rb")
@@ -194,7 +194,7 @@ def common_input(folder: str, files: str, *, is_first: bool) -> Iterator[None]:
         return new
 
     def opening_for_numpy(old: Method) -> Method:
-        """`numpy.loadtxt` and `numpy.genfromtxt` keep the original `open`."""
+        """Wrap numpy's file opener, because `numpy.loadtxt` and `numpy.genfromtxt` keep a reference to the original `open`."""
 
         def new(self: object, path: str, mode: str = "r", *args: Any, **options: Any) -> Any:
             if path in PATHS and mode in MODES:

@@ -42,7 +42,7 @@ def add_signal_handler(sign: signal.Signals, function: Callable[..., object], *a
 
 
 def remove_signal_handler(sign: signal.Signals) -> None:
-    """Restore what the signal does by default."""
+    """Restore the signal's default handler."""
     try:
         asyncio.get_running_loop().remove_signal_handler(sign)
     except NotImplementedError:
@@ -50,7 +50,7 @@ def remove_signal_handler(sign: signal.Signals) -> None:
 
 
 class Signals:
-    """While this context is active, it handles the signals with which a user or the system stops a run.
+    """A context manager that handles the signals that stop a run.
 
     SIGINT (Ctrl-C), SIGTERM and SIGHUP (the terminal was closed) call `request_stop` with the name of the signal. The second and each
     further SIGINT call `end_at_once` instead, because an impatient user presses Ctrl-C again. A second SIGTERM does not do this, because
@@ -98,7 +98,7 @@ class Interrupted(Exception):
 
 
 async def first_of(*works: Awaitable[T]) -> T:
-    """Run all works until one has ended, and cancel the others. Return its result, or raise its error."""
+    """Run awaitables concurrently until the first one finishes, and cancel the others. Return its result, or raise its error."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -120,7 +120,7 @@ async def unless_stopped(stop: asyncio.Event, work: Awaitable[T]) -> T:
 
 
 class Background:
-    """Runs the code of the task, which may take long, on one daemon thread. So the event loop still handles signals and the live view.
+    """Runs slow task code on a daemon thread, so that the event loop keeps handling signals and the live view.
 
     Python can't interrupt a thread, so a long function should regularly call its argument, an `IsCancelled`, and return when the result is
     True. `busy` is True while a function runs. Then the program can only end with `os._exit`."""

@@ -42,7 +42,7 @@ class Fatal(Exception):
 
 
 class SlotTaken(Fatal):
-    """Another process that still runs has the id of this peer."""
+    """Another running process already has this peer's id."""
 
 
 class UntestedTorch(Fatal, ImportError):

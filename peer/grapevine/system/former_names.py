@@ -30,7 +30,7 @@ _PATHS: Final = MappingProxyType(_with_present_packages(MOVED))
 
 
 def present_name(name: str) -> str:
-    """Return the path that the module `name` has today."""
+    """Return the current import path of the module `name`."""
     former = max((each for each in _PATHS if f"{name}.".startswith(f"{each}.")), key=len, default=None)
     return name if former is None else present_name(_PATHS[former] + name.removeprefix(former))
 
@@ -57,7 +57,7 @@ class _FormerNames:
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
-        module.__spec__ = module.__spec__.loader_state[1]  # Python has replaced it by that of the former name
+        module.__spec__ = module.__spec__.loader_state[1]  # the import system replaced it with the alias's spec
 
 
 def install(package: str) -> None:
@@ -66,7 +66,7 @@ def install(package: str) -> None:
 
 
 def share_modules(name: str) -> None:
-    """Make the loaded modules of the package that has replaced `name` available below `name` too, without an import.
+    """Register the loaded submodules of a moved package under its former path `name`, without importing them.
 
     An import of `grapevine.topology.describe` would replace the function `describe` of that package by the module."""
     prefix = f"{MOVED[name]}."
@@ -79,7 +79,7 @@ def share_modules(name: str) -> None:
 
 
 def keep(name: str) -> None:
-    """Give the top-level module `name`, which is being imported, the content of the package that has replaced it."""
+    """Populate the former top-level module `name`, during its import, with the contents of the package that replaced it."""
     module, package = sys.modules[name], import_module(MOVED[name])
     module.__dict__.update(__all__=package.__all__, __getattr__=lambda attribute: getattr(package, attribute))
     module.__dict__.setdefault("__path__", [])

@@ -18,26 +18,26 @@ class Feed(Protocol):
     """Provides the batches of one iterator."""
 
     def timed(self) -> AbstractContextManager[None]:
-        """Return a context for the time in which the script waits for a batch."""
+        """Return a context manager that times the script's wait for a batch."""
 
     def restart(self, base_seed: int) -> None:
         """Begin an epoch with worker processes."""
 
     def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
-        """Accept the indices of a batch. `send` passes a pair of `number` and the argument of `fetch` to the worker."""
+        """Handle the request for batch `number`. To load it in the worker, call `send` with `number` and the argument for `fetch`."""
 
     def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
-        """Return a replacement for the worker's result. If there is none, the task must have been sent."""
+        """Return a replacement for the worker's result, or None. In the latter case, the request must have been sent to the worker."""
 
     def deliver(self, number: int, result: Any) -> Any:
-        """Return the batch in the result of a worker or of `substitute`."""
+        """Extract the batch from the result of a worker or of `substitute`."""
 
     def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
         """Return the next batch of an iterator without worker processes."""
 
 
 def fed_iterator(loader: DataLoader[Any], feed: Feed) -> Any:
-    """Return a new iterator over a loader."""
+    """Return a new DataLoader iterator whose batches come from a `Feed`."""
     if not loader.num_workers:
         return _InProcess(loader, feed)
     loader.check_worker_number_rationality()

@@ -22,10 +22,10 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
-#: The length of the longest line, with its line end. Linux writes this many bytes to a pipe in one piece (PIPE_BUF).
+#: The maximum line length, including the newline. On Linux, pipe writes up to this size are atomic (PIPE_BUF).
 LINE_BYTES: Final = 4096
 KEYS: Final = ("time", "level", "logger", "peer", "event", "message")
-#: If a line is too long, its texts are cut to the first of these numbers of characters with which the line fits.
+#: If a line is too long, its strings are truncated to the first of these lengths that makes it fit.
 _LONGEST: Final = (2048, 1024, 512, 128)
 _TEXT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 log = logging.getLogger("grapevine.run")
@@ -63,11 +63,11 @@ def _json_handler() -> logging.Handler | None:
 
 
 def event(name: str, **fields: object) -> dict[str, object]:
-    """Return the argument `extra` for a call such as `log.warning(...)`. It adds the name of an event and facts about it to the JSON line.
+    """Return the `extra` argument of a logging call, which adds a structured event to the JSON line.
 
     Args:
         name: The event's name, such as "link-lost".
-        fields: The facts.
+        fields: Additional JSON fields.
     """
     return {"event": {"event": name, **fields}}
 

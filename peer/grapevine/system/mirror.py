@@ -1,4 +1,7 @@
-"""The paths of private copies (launch/folders/private_copy.py). A mirror is a folder that has each file at its absolute path."""
+"""Maps paths to and from a worker's private copy of the user's files (launch/folders/private_copy.py).
+
+A mirror is a folder that stores each file under its absolute path: /a/b becomes MIRROR/a/b.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
 
-#: The names of the temporary folders with mirrors begin with this.
+#: The name prefix of the temporary folders that contain mirrors.
 PREFIX: Final = "grapevine-private-"
 #: The two mirrors of a process: the copy in which it runs, and the files that it writes to other places
 #: (script/file_access/redirection.py).
@@ -17,12 +20,12 @@ _IN_TREE: Final = re.compile(rf"^.*/{PREFIX}[^/]*/\d+/{TREE}(/|$)")
 
 
 def in_mirror(mirror: Path, path: Path) -> Path:
-    """Return the place of an absolute path in a mirror."""
+    """Map an absolute path to its location in a mirror."""
     return mirror.joinpath(quote(path.drive, safe=""), *path.parts[1:])
 
 
 def from_mirror(mirror: Path, path: Path) -> Path:
-    """Return the absolute path for a place in a mirror."""
+    """Map a location in a mirror back to the original absolute path."""
     parts = path.relative_to(mirror).parts
     return Path(unquote(parts[0]) + os.sep, *parts[1:]) if os.name == "nt" else Path(os.sep, *parts)
 
@@ -33,5 +36,5 @@ def is_private(path: Path) -> bool:
 
 
 def original(path: Path) -> Path:
-    """Return the path of which an absolute path is the private copy. Any other path stays as it is."""
+    """Map an absolute path in a private copy back to the user's file. Other paths are returned unchanged."""
     return Path(_IN_TREE.sub("/", str(path)))

@@ -3,7 +3,7 @@
 from types import MappingProxyType
 from typing import Final
 
-#: Former path -> present path. A package stands for all modules in it that have no row of their own.
+#: Former path -> current path. A package's entry covers all its modules that have no entry of their own.
 MOVED: Final = MappingProxyType(
     {
         "grapevine.calls": "grapevine.protocols.shared_calls",

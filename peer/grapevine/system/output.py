@@ -21,7 +21,7 @@ try:
 except ImportError:  # on Windows
     fcntl = None  # type: ignore[assignment]
 
-#: How many links a path may have, as in Linux.
+#: The maximum number of symlinks to follow in a path. Linux has the same limit.
 MAX_LINKS: Final = 40
 
 
@@ -34,16 +34,19 @@ class NoSpace(ConfigError):
 
 
 class OutputFile:
-    """A file that this process writes later. Until `close`, no other process can open an OutputFile with the same path.
+    """An output file that is locked at the start of a run and written later.
 
-    If the path is a link, the file to which it leads is written, and the link stays. A pipe or a device is opened now, and written later.
-
-    The constructor raises ConfigError if the file can't be written, FileInUse if another process has opened it, and NoSpace if the disk is
-    full.
+    Until `close`, no other process can open an OutputFile with the same path. A symlink is preserved, and its target is written. A pipe or
+    a device is opened immediately.
 
     Args:
-        option: The name of the option that sets the path, as in "--report", which error messages contain.
-        num_bytes: How much space to reserve on the disk.
+        option: The option that sets the path, such as "--report", for error messages.
+        num_bytes: The disk space to reserve.
+
+    Raises:
+        ConfigError: If the file can't be written.
+        FileInUse: If another process has opened it.
+        NoSpace: If the disk is full.
     """
 
     def __init__(self, option: str, path: Path, num_bytes: int = 0) -> None:
@@ -86,7 +89,7 @@ class OutputFile:
         self.close()
 
     def reserve(self, num_bytes: int) -> None:
-        """Reserve space on the disk, so that the file can be written even if the disk is full later. Raise NoSpace."""
+        """Preallocate disk space, so that the write succeeds even if the disk fills up later. Raises NoSpace."""
         if self._stream is not None or not hasattr(os, "posix_fallocate"):
             return
         try:
@@ -97,7 +100,7 @@ class OutputFile:
             raise NoSpace(f"{self._option}: can't reserve {size} for {self.path}: {error.strerror}") from None
 
     def write(self, data: memoryview) -> None:
-        """Write the data to the temporary file, and rename it to its final name. Call this only once. Raise Fatal."""
+        """Write the data to the temporary file, and rename it to its final name. Call this only once. Raises Fatal on failure."""
         try:
             if self._stream is not None:
                 self._stream.write(data)
@@ -131,8 +134,10 @@ class OutputFile:
 
 
 def _open_stream(path: Path) -> IO[bytes] | None:
-    """Open a path that must be written directly, because it is no ordinary file, or a file that this process has open, as /dev/stdout.
-    Return None for other paths. Raise OSError."""
+    """Open a path that can't be replaced by a rename: a special file, or an open descriptor such as /dev/stdout.
+
+    Return None for other paths. Raises OSError.
+    """
     if (number := _descriptor(path)) is not None:
         return os.fdopen(os.dup(number), "wb")
     try:
@@ -148,7 +153,7 @@ def _open_stream(path: Path) -> IO[bytes] | None:
 
 
 def _descriptor(path: Path) -> int | None:
-    """Return the number of the open file of this process to which a path leads, as /dev/stdout does. Return None for other paths."""
+    """Return the file descriptor of this process to which a path such as /dev/stdout resolves, or None."""
     folder = os.path.realpath("/dev/fd")
     for _ in range(MAX_LINKS):
         if path.name.isdecimal() and os.path.realpath(path.parent) == folder:
@@ -160,7 +165,7 @@ def _descriptor(path: Path) -> int | None:
 
 
 def write_whole(path: Path, temporary: Path, *data: memoryview) -> None:
-    """Write a file in such a way that it never has incomplete content.
+    """Write a file atomically.
 
     Even after a power failure, it has either the old or the new content.
 

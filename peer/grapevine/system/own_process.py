@@ -11,10 +11,10 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-#: These functions get the message of each `print_warning`.
+#: Callbacks that receive the message of each `print_warning`.
 on_warning: list[Callable[[str], object]] = []
 
-#: When this process has begun to run Grapevine, and the environment variable with that time of the command which has started a script.
+#: When Grapevine started in this process, and the environment variable that passes the launcher's start time to a script.
 LAUNCHED_AT, LAUNCHED = time.time(), "GRAPEVINE_LAUNCHED"
 
 #: The environment variables that Grapevine has set for its own processes. A script does not get them.
@@ -47,7 +47,7 @@ def repair_streams() -> None:
     would then read from it or write to it. Call this before any library opens a file."""
     for name in ("stdin", "stdout", "stderr"):
         if getattr(sys, name) is None:
-            descriptor = os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is that of the stream
+            descriptor = os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor, which is the closed stream's
             os.set_inheritable(descriptor, True)
             setattr(sys, name, open(descriptor, "r" if name == "stdin" else "w", closefd=False))  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):
@@ -64,7 +64,7 @@ def exit_at_once(code: int) -> None:
 
 
 def print_warning(sentence: str) -> None:
-    """Print a warning that the terminal also shows if it comes from an additional process of `--local`."""
+    """Print a warning that reaches the terminal even from the additional workers of `--local`."""
     for function in on_warning:
         function(sentence)
     print_notice(f"warning: {sentence}")

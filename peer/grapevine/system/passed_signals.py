@@ -1,4 +1,4 @@
-"""Passes a signal from `grapevine run` on to a script exactly once.
+"""Forwards a signal from `grapevine run` to a script exactly once.
 
 `kill` reaches only the command, but a terminal or Slurm also reaches its scripts. The command can't see the difference. So each script
 records its signals, and the command sends only those that are missing after a moment. If the handler of the script has not run by then,
@@ -16,7 +16,7 @@ from typing import Final
 FOR_SCRIPT: Final[tuple[signal.Signals, ...]] = tuple(
     getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU") if hasattr(signal, name)
 )
-#: A signal that the script got more than this many seconds before the command is another one.
+#: If the script received a signal more than this many seconds before the command did, the two count as separate signals.
 SAME_SECONDS: Final = 5.0
 _NONE, _PASSED = 0.0, -1.0
 
@@ -36,11 +36,11 @@ class Receipts:
             self._times = memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
 
     def record(self, sign: int) -> None:
-        """Record that the handler of the script begins."""
+        """Record that the script's signal handler was called."""
         self._times[sign] = _NONE if self._times[sign] == _PASSED else time.time()
 
     def claim(self, sign: int) -> bool:
-        """Return whether the command must pass on a signal that it received."""
+        """Return whether the command must forward a signal, because the script did not receive it directly."""
         is_missing = self._times[sign] < time.time() - SAME_SECONDS
         self._times[sign] = _PASSED if is_missing else _NONE
         return is_missing

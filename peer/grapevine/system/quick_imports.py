@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Pause the garbage collector inside a `with` block, and then hide all objects from it.
+    """Speed up imports by disabling garbage collection inside a `with` block, and freezing all objects afterwards.
 
     Modules live as long as the process, but the collector would search their objects hundreds of times while they load."""
     gc.disable()

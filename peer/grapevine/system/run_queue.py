@@ -1,4 +1,4 @@
-"""How long this process has waited for a core."""
+"""Measures how long this process has waited for a CPU core in the kernel's run queue."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 def waited_seconds() -> float:
-    """Return the sum for all threads that are alive. Only Linux reports it; elsewhere it is 0."""
+    """Return the total run-queue wait of all live threads. Only Linux reports it; elsewhere it is 0."""
     nanoseconds = 0
     with suppress(OSError):
         for thread in os.listdir("/proc/self/task"):

@@ -25,19 +25,25 @@ _WINDOWS_PATH: Final = re.compile(r"""^[^#'\n]*"([A-Za-z]:|\.\.?|~)\\(?!\\)""", 
 
 
 class NotText(ValueError):
-    """The file is no text file, or has another encoding. The message is meant to follow the path of the file."""
+    """The file is binary, or has an unsupported encoding. Callers prefix the message with the file's path."""
 
 
 def read_text(path: Path, errors: str = "strict") -> str:
-    """Return the text of a file, as `decoded` does. Raise OSError or NotText."""
+    """Read a text file, removing its byte-order mark and normalizing its newlines. Raises OSError or NotText."""
     return decoded(path.read_bytes(), errors)
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:
-    """Return the text in the bytes of a file, without a byte-order mark, and with the line end \\n. The encoding is UTF-8, unless a
-    byte-order mark says otherwise. Raise NotText.
+    """Decode a file's bytes, removing the byte-order mark and normalizing newlines.
 
-    errors: "strict", or "replace" to replace characters of other encodings, if they do not matter."""
+    The encoding is UTF-8, unless a byte-order mark specifies another.
+
+    Args:
+        errors: "strict", or "replace" to replace undecodable characters.
+
+    Raises:
+        NotText: If the bytes are not text in that encoding.
+    """
     mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "UTF-8"))
     data = data.removeprefix(mark)
     if errors == "strict" and encoding == "UTF-8" and b"\0" in data:
@@ -51,8 +57,12 @@ def decoded(data: bytes, errors: str = "strict") -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Return the values in the text of a TOML file. Raise ValueError if it is invalid. The message says what is wrong and where. It names
-    a character there that is not ASCII, because text from web pages can have spaces and quotes that only look like the right ones."""
+    """Parse a TOML document.
+
+    Raises:
+        ValueError: If it is invalid. The message gives the problem and its location. It also names a non-ASCII character there, because
+            text pasted from web pages can contain look-alike spaces and quotes.
+    """
     if found := _WINDOWS_PATH.search(text):
         line = text.count("\n", 0, found.start()) + 1
         raise ValueError(f"line {line}: between double quotes, \\ begins a special character; write the path with /")
@@ -91,8 +101,7 @@ class TableRow(NamedTuple):
 
 
 def read_lines(path: Path) -> list[tuple[int, str]]:
-    """Return the lines of a file with numbers, each with the number of the line. Empty lines and comments are left out. Raise OSError or
-    NotText."""
+    """Return a file's lines with their line numbers, skipping empty lines and comments. Raises OSError or NotText."""
     text = read_text(path, errors="replace")
     if "\0" in text:
         raise NotText("not a text file; save the table as CSV")
@@ -104,7 +113,7 @@ def read_lines(path: Path) -> list[tuple[int, str]]:
 
 
 def read_table(path: Path) -> list[TableRow]:
-    """Return the rows of a table, without empty rows and without empty columns at the end. Raise OSError or NotText."""
+    """Return the rows of a table, without empty rows and trailing empty columns. Raises OSError or NotText."""
     lines = read_lines(path)
     separator = None
     if lines and (first := re.fullmatch(r'"?sep=(.)\W*', lines[0][1])):  # written for Excel
@@ -118,7 +127,7 @@ def read_table(path: Path) -> list[TableRow]:
 
 
 def numbers(cells: Sequence[str]) -> list[float | None]:
-    """Return the numbers in these cells, None for other text. They have a decimal comma if a cell makes no sense otherwise."""
+    """Parse cells as numbers, with None for other text. A decimal comma is assumed if a cell can't be parsed otherwise."""
     has_commas = any(_DECIMAL_COMMA.fullmatch(cell) and not _AMBIGUOUS.fullmatch(cell) for cell in cells)
     return [_number(cell, "," if has_commas else ".") for cell in cells]
 

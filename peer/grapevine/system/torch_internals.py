@@ -1,4 +1,4 @@
-"""All private names of torch that Grapevine uses, under plain names. Only loader_internals.py has others, and a test checks that.
+"""Aliases for the private torch APIs that Grapevine uses. A test checks that only loader_internals.py uses others.
 
 The import of this module checks them, and raises UntestedTorch for the first one that is missing. The names inside torch's compiler are
 checked when the script has loaded it, because that takes a second. Most names are torch's own objects or an `attrgetter`, so they add no
@@ -52,13 +52,13 @@ def _find_or(path: str, replacement: Callable[[], Any]) -> Any:
 
 
 def _member(path: str) -> str:
-    """Return the name of an attribute of a class or a module."""
+    """Check that a class or a module has an attribute, and return the attribute's name."""
     _find(path)
     return path.replace(":", ".").rpartition(".")[2]
 
 
 def _field(path: str) -> str:
-    """Return the name of an attribute that only the instances of a class have.
+    """Check that a class's instances have an attribute, and return the attribute's name.
 
     It searches the methods for the name, because a new instance could draw random numbers or load the compiler."""
     owner, _, name = path.rpartition(".")
@@ -82,7 +82,10 @@ _USE_COUNT: Final = "torch:_C._storage_Use_Count"
 
 
 def _use_count_from_memory() -> Callable[[int], int]:
-    """Before torch 2.8, only the CUDA builds export the count. In these versions, it follows the pointer to a storage's virtual table."""
+    """Return a function that reads a storage's reference count directly from memory.
+
+    Before torch 2.8, only CUDA builds export the count. In those versions, it is stored right after the vtable pointer.
+    """
 
     def use_count(storage: int) -> int:
         return ctypes.c_uint32.from_address(storage + ctypes.sizeof(ctypes.c_void_p)).value
@@ -96,13 +99,13 @@ def _use_count_from_memory() -> Callable[[int], int]:
     return use_count
 
 
-#: Gets a `storage_id`.
+#: Takes a `storage_id`.
 storage_use_count: Final[Callable[[int], int]] = _find_or(_USE_COUNT, _use_count_from_memory)
 #: Returns views of a vector in the shapes of the tensors.
 views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = _find(
     "torch._utils:_unflatten_dense_tensors"
 )
-#: Gets the targets, and then the sources.
+#: Takes the targets, and then the sources.
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = _find("torch:_foreach_copy_")
 make_wrapper_subclass: Final[Callable[..., Any]] = _find("torch:Tensor._make_wrapper_subclass")
 is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
@@ -156,7 +159,7 @@ backward_reaches_all_leaves: Final[Callable[[], bool]] = _find("torch:autograd._
 
 
 def _probe_saved_tensors_hooks(_: bool) -> object:
-    """Before torch 2.8, hooks only show in that they can't be disabled."""
+    """Return True if saved-tensor hooks are active, else None. Before torch 2.8, the only sign is that disabling them fails."""
     try:
         with torch.autograd.graph.disable_saved_tensors_hooks("Grapevine looks for hooks"):
             return None
@@ -235,7 +238,7 @@ def _inner_function(name: str) -> CellType:
     raise _missing(f"the inner function of torch.nn.utils.{name}")
 
 
-#: The functions of `torch.nn.utils` that read or change gradients. Each is a wrapper, which calls the function in this cell.
+#: The functions of `torch.nn.utils` that read or change gradients, each with the closure cell that holds its implementation.
 CLIPPING: Final = {
     name: _inner_function(name)
     for name in ("clip_grad_norm_", "clip_grad_value_", "get_total_norm", "clip_grads_with_norm_")
@@ -279,7 +282,7 @@ if torch.distributed.is_available():
     Reducer: Final[type] = _find("torch.distributed:Reducer")
     START_REDUCER: Final = _member("torch.distributed:Reducer.prepare_for_backward")
     CREATE_STORE: Final = _member("torch.distributed.rendezvous:_create_c10d_store")
-    #: Gets args, kwargs, a device, and whether to use another stream. Returns ((args,), (kwargs,)).
+    #: Takes args, kwargs, a device, and whether to use a side stream. Returns ((args,), (kwargs,)).
     move_arguments: Final[Callable[..., Any]] = _find("torch.distributed.utils:_to_kwargs")
 if torch.distributed.is_available() and torch.distributed.is_gloo_available():
     _find("torch.distributed:ProcessGroupGloo._Options._devices")
@@ -294,7 +297,7 @@ def communication_hook_of(ddp: Any) -> object:
 
 
 def gloo_options(backend: Any, address: str) -> Any:
-    """Return options with which this class of gloo listens on an address."""
+    """Return the options that bind a Gloo process group of this class to an address."""
     options = backend._Options()
     options._devices = [backend.create_device(hostname=address)]
     return options

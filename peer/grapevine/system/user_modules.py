@@ -1,4 +1,4 @@
-"""Imports modules of the user that have the name of another module, for instance a file `statistics.py` beside the script."""
+"""Imports user modules that shadow another module, such as a `statistics.py` next to the script."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from types import ModuleType
 
 
 def put_first(folder: str) -> dict[str, ModuleType]:
-    """Make Python search this folder first, as for a script in it. Return the loaded modules that the folder replaces.
+    """Prepend a folder to `sys.path`, and return the loaded modules that its files shadow.
 
     They are removed from `sys.modules`, so the next import of such a name finds the file of the user. Modules that have already imported
     them are not affected."""
@@ -34,8 +34,10 @@ def search_as_script(folder: Path) -> None:
 
 @contextmanager
 def searched_first(folder: str) -> Iterator[None]:
-    """Make Python search this folder first. Afterwards, Python's own modules come first again, because Grapevine and its libraries may
-    import more of them."""
+    """Give a folder import priority inside a `with` block.
+
+    Afterwards, the standard library takes priority again, because Grapevine and its dependencies may import more of it.
+    """
     replaced = put_first(folder)
     try:
         yield

@@ -1,4 +1,4 @@
-"""Sums the gradients that one peer computes, and decides in which round each of them counts.
+"""Accumulates one peer's gradients over micro-batches (chunks), and assigns each of them to a round.
 
 The trainer of the daemon and the simulator both use this class. It has no thread and no clock.
 
@@ -81,7 +81,7 @@ class _Running:
     """The chunk that is being computed.
 
     Attributes:
-        read_round: The round of its parameters.
+        read_round: The round in which its parameters were read.
         is_outdated: Whether its gradient will be dropped.
     """
 
@@ -95,10 +95,10 @@ class _Pending:
     """The finished chunks that the next call of `close` returns.
 
     Attributes:
-        batch_chunks, batch_samples: The number of those chunks, and of their samples, that no local step contains yet. The sum of their
-            gradients is in the buffer `_front` of the accumulator.
-        read_rounds: For each chunk, the round to which its parameters belong.
-        num_failed: The number of chunks with NaN or infinite gradients that are not replaced by others.
+        batch_chunks: The number of chunks that no local step has applied yet. Their gradient sum is in the accumulator's `_front`.
+        batch_samples: The number of samples in those chunks.
+        read_rounds: For each chunk, the round in which its parameters were read.
+        num_failed: The number of chunks with non-finite gradients that are not replaced.
     """
 
     batch_chunks: int = 0
@@ -111,13 +111,14 @@ class _Pending:
 
 @dataclass(slots=True)
 class LocalSteps:
-    """Makes the optimizer steps of one peer between two exchanges. The state of the optimizer (momenta) stays on this peer.
+    """Takes a peer's local optimizer steps between two exchanges. The optimizer state, such as momentum, stays local.
 
     Attributes:
-        params: The peer's own copy y [d] of the model. `optimizer` changes it.
+        params: The local copy y [d] of the model, which `optimizer` updates.
         steps: The number of steps in a full round.
-        batch_chunks, batch_size: The number of chunks (m) and of samples (B) in a batch.
-        weighting: `samples` or `peers`, the option --weighting.
+        batch_chunks: The number of chunks in a batch (m).
+        batch_size: The number of samples in a batch (B).
+        weighting: The value of --weighting, `samples` or `peers`.
     """
 
     params: Tensor
@@ -143,7 +144,7 @@ class LocalSteps:
             round_samples: The samples of this round so far, including these.
         """
         divisor = self.batch_size if self.weighting == "samples" else num_samples
-        # Within a round, the peer can only estimate the samples of the cluster, from its own ones.
+        # Within a round, the peer can only estimate the cluster's sample count from its own.
         self.optimizer.step(grad_sum, self._clock + self.num_peers * round_samples, 1.0 / divisor)
 
     def displacement(self, out: Tensor) -> Tensor:
@@ -194,7 +195,7 @@ class Accumulator:
 
     @property
     def round(self) -> int:
-        """The number of the round in which a gradient counts that is finished now."""
+        """The round to which a gradient would contribute if it finished now."""
         return self._round if self.is_open else self._round + 1
 
     @property
@@ -270,11 +271,11 @@ class Accumulator:
         return self._round * self._local.steps + min(chunks // self._local.batch_chunks, self._local.steps - 1)
 
     def open(self, round: int, params: Tensor | None = None, samples_clock: int = 0) -> None:
-        """Open a round. A closed round may open again with other parameters, but only if no later one has been open.
+        """Open a round. The most recent round may be reopened with different parameters.
 
         Args:
-            params: x_i(k) [d].
-            samples_clock: The number of samples on which the cluster has trained. Only local steps need these two.
+            params: The peer's model x_i(k) [d]. Only local steps need it.
+            samples_clock: The number of samples on which the cluster has trained. Only local steps need it.
         """
         if self.is_open or round < self._round:
             raise RuntimeError(f"round {round} cannot open: round {self._round} is open or closed already.")
@@ -301,10 +302,13 @@ class Accumulator:
         return self._add(chunk, [running.read_round])
 
     def count(self, num_chunks: int, fused: Chunk) -> Verdict:
-        """Add at most `chunks_to_step` chunks of the open round that were never in flight.
+        """Add several chunks to the open round at once, without `start_chunk`.
+
+        Only the simulator calls this, because it knows in advance how many chunks will finish.
 
         Args:
-            fused: Their sum. Only the simulator calls this, because it knows in advance how many chunks will be finished.
+            num_chunks: The number of chunks, at most `chunks_to_step`.
+            fused: The sum of these chunks.
         """
         if not self.is_open or self._running is not None:
             raise RuntimeError("several chunks can be counted only in an open round, and only if no chunk runs.")
@@ -375,7 +379,7 @@ class Accumulator:
         return Accumulated(grad_sum, done.num_samples, num_chunks, done.loss_sum, staleness, reason, displacement)
 
     def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
-        """Count this many of the samples that `close` has returned as `abandoned` or `dropped`, because they are in no update."""
+        """Reclassify samples that `close` returned as `abandoned` or `dropped`, because no update used them."""
         self._samples["applied"] -= num_samples
         self._samples[fate] += num_samples
 

@@ -1,4 +1,4 @@
-"""Computes the gradient of a chunk at given parameters.
+"""Computes the gradient of a micro-batch (chunk) at given parameters.
 
 The trainer calls `LocalGradientWorker` in its thread or in a separate process (grapevine/training/gradient_process.py). The simulator calls
 it too."""
@@ -79,13 +79,11 @@ class LocalGradientWorker:
         """Do nothing. `GradientProcess` has a method with the same name that ends its process."""
 
     def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
-        """Compute the gradient of the samples with these indices [b].
-
-        Raises the errors of the task.
+        """Compute the gradient of the samples with these indices [b]. Exceptions from the task propagate.
 
         Args:
             seed: The seed for the task's random numbers.
-            position: How many samples the peer has used before.
+            position: The number of samples that the peer consumed before these.
         """
         chunk = self.compute_on_device(indices, seed, position)
         return chunk._replace(gradient=chunk.gradient.cpu())

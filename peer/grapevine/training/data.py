@@ -16,7 +16,7 @@ from torch.utils.data import Dataset, IterableDataset
 from grapevine.training.task import Task, num_samples, suggest
 from grapevine_topology.randomness import stable_seed
 
-#: If a peer has few samples, the orders of its next passes through them are computed together, for about this number of samples.
+#: A peer with a small partition shuffles several epochs at once, about this many samples in total.
 SHUFFLED_AHEAD = 64
 #: The rules by which the training set can be partitioned (--partition), apart from `own`.
 SCHEMES: Final = ("iid", "sorted", "shards", "dirichlet")
@@ -25,7 +25,7 @@ Indices: TypeAlias = NDArray[np.int64]
 
 
 class EveryNth(NamedTuple):
-    """The samples of a stream that one peer uses: the sample with the number `first`, and every `step`-th one after it."""
+    """One peer's shard of an iterable dataset: every `step`-th sample, starting at index `first`."""
 
     first: int
     step: int
@@ -50,18 +50,22 @@ def permutation(rng: np.random.Generator, size: int) -> Indices:
 
 
 def partition(labels: NDArray[np.int64], num_peers: int, scheme: str, alpha: float, seed: int) -> list[Indices]:
-    """Divide the training set among the peers. Return the indices of each peer's samples. Each peer gets at least one sample.
+    """Partition the training set, and return each peer's sample indices. Each peer gets at least one sample.
 
-    labels [N]: the class of each sample. scheme: the rule by which the samples are divided:
+    The schemes are:
+        iid: Random partitions of equal size.
+        sorted: The samples are sorted by label and cut into one contiguous range per peer, in peer order.
+        shards: The samples are sorted by label and cut into two shards per peer. Each peer gets two at random (McMahan et al. 2017, arXiv
+            1602.05629).
+        dirichlet: Partitions of equal size. Peer i draws its classes without replacement from q_i ~ Dir(alpha p), where p are the class
+            frequencies (Hsu et al. 2019, arXiv 1909.06335). With alpha -> infinity this is iid; with alpha -> 0 a peer has one class.
 
-    iid        random shares of equal size
-    sorted     the samples are sorted by label and cut into one part per peer, in the order of the peers
-    shards     the samples are sorted by label and cut into 2 parts (shards) per peer; each peer gets two random ones
-               (McMahan et al. 2017, arXiv 1602.05629)
-    dirichlet  shares of equal size. Peer i draws its classes without replacement from q_i ~ Dir(alpha p), where p are the class frequencies
-               (Hsu et al. 2019, arXiv 1909.06335). With alpha -> infinity this is iid; with alpha -> 0 a peer has one class
+    Args:
+        labels: The class of each sample, [N].
+        scheme: One of the schemes above.
 
-    Raises PartitionError if the samples cannot be divided in this way.
+    Raises:
+        PartitionError: If the samples can't be partitioned with this scheme.
     """
     if scheme not in SCHEMES:
         raise PartitionError(f"partition {scheme!r} is unknown; {suggest(scheme, SCHEMES)}.")
@@ -147,14 +151,13 @@ def _draw_classes(
 
 
 class SampleStream:
-    """Returns the samples that one peer uses, one chunk after the other, without an end.
+    """An infinite sampler that returns one peer's sample indices, one chunk at a time.
 
-    Each pass through a data set has all samples once, in a new random order. A chunk may contain the end of one pass and the beginning of
-    the next. The samples of an IterableDataset keep their order.
+    The samples are reshuffled in each epoch, and a chunk may span an epoch boundary. An IterableDataset keeps its order.
 
     Args:
-        stride: The size of a batch that several peers share. They all use the same order, and each `next` skips to this peer's shard of the
-            next batch. None: the peer uses all samples in this order.
+        stride: The global batch size, if the peers shard each batch. They then use the same order, and each `next` skips to this peer's
+            shard of the next batch. If None, the peer uses every sample.
     """
 
     def __init__(self, share: DataShare, seed: int, peer: int, chunk_samples: int, stride: int | None = None) -> None:
@@ -175,8 +178,7 @@ class SampleStream:
 
     @property
     def position(self) -> int:
-        """How many samples `next` has returned so far, without those that were put back. After `seek(position)`, a new object continues at
-        the same place."""
+        """The number of samples consumed so far, excluding those that were pushed back. Pass it to `seek` to resume."""
         return self._pass * len(self._indices) + self._offset - sum(map(len, self._returned))
 
     @property
@@ -191,10 +193,11 @@ class SampleStream:
         self._returned.clear()
 
     def take_part(self, position: int, num_samples: int) -> None:
-        """Let `next` return this many samples.
+        """Select the shard that `next` returns.
 
         Args:
-            position: The position of the first one in the common order, if the peers share their batches.
+            position: The offset of its first sample in the global order. Ignored unless the peers shard their batches.
+            num_samples: The size of the shard.
         """
         self.chunk_samples = num_samples
         if self.stride is not None:
@@ -231,7 +234,7 @@ class SampleStream:
 
     def _shuffled(self) -> Indices:
         if self._pass not in self._orders:
-            # With hundreds of peers, each has few samples and begins several passes in a round. Shuffling several passes at once is faster.
+            # With hundreds of peers, each has few samples and starts several epochs per round. Shuffling them together is faster.
             ahead = range(self._pass, self._pass + 1 + SHUFFLED_AHEAD // len(self._indices))
             self._orders = {number: self._order_of(number) for number in ahead}
         return self._orders[self._pass]

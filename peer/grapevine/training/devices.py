@@ -82,5 +82,5 @@ def has_streams(device: torch.device) -> bool:
 
 
 def has_pinned_memory(device: torch.device) -> bool:
-    """Return whether the host can go on during a copy to or from this device. With Apple's GPUs, it can't."""
+    """Return whether the device supports non-blocking copies through pinned memory. MPS does not."""
     return device.type not in ("cpu", "mps")

@@ -38,8 +38,8 @@ class EvaluationResult:
     """The result of an evaluation on the test set.
 
     Attributes:
-        accuracy: From 0 to 1, None if the task defines none.
-        metrics: See `Task.evaluate`.
+        accuracy: From 0 to 1, or None if the task defines none.
+        metrics: The task's additional metrics by name, from `Task.evaluate`.
     """
 
     loss: float
@@ -85,7 +85,7 @@ class Evaluator:
 
     @property
     def sizes(self) -> dict[str, int]:
-        """How many samples the data sets have, and how many of them are used for evaluations. The keys are their names in the report."""
+        """The sizes of the datasets and of their evaluated subsets, keyed by their names in the report."""
         return {
             "train_samples": self._train.available,
             "test_samples": self._test.available,
@@ -158,7 +158,7 @@ class Evaluator:
 
 
 class _Samples:
-    """The samples of a data set that are used for evaluations: all, or `most` random ones. Of a stream, these are the first samples."""
+    """The evaluation subset of a dataset: all samples, or `most` random ones. For an iterable dataset, it is the first samples."""
 
     def __init__(self, task: Task, dataset: Dataset[Any], purpose: str, seed: int, most: int) -> None:
         dataset = first_samples(dataset, most)

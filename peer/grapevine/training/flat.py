@@ -26,10 +26,11 @@ from grapevine.training.task import TaskError
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The names, shapes and dtypes of all tensors in the vector, in their order: first the parameters, then the float buffers.
+    """The names, shapes and dtypes of the tensors in the flat vector: first the parameters, then the float buffers.
 
     Attributes:
-        num_params, num_buffers: How many floats the parameters and the buffers have. `dim` is their sum d.
+        num_params: The number of parameter elements.
+        num_buffers: The number of buffer elements. `dim` is the sum d of both counts.
     """
 
     names: tuple[str, ...]
@@ -64,10 +65,11 @@ class Layout:
 
 
 class FlatModel:
-    """A model whose parameters and float buffers are views of one vector [d]. At first, the vector has the values of the given module.
+    """A model whose parameters and float buffers are views of one flat vector [d], initialized from the given module.
 
     Args:
-        memory: Returns this many zeros on the CPU, for the vector and for its gradient. By default, both are on the device of the module.
+        memory: Allocates a zeroed CPU tensor of a given length, for the vector and for its gradient. By default, both are allocated on the
+            module's device.
 
     Raises:
         TaskError: If a tensor is not float32, not initialised or not finite, or if the module has no trainable parameter.
@@ -118,8 +120,7 @@ class FlatModel:
 
     @property
     def integers(self) -> dict[str, Tensor]:
-        """The integer buffers that are saved with the model, by name. They are not in the vector, because they must not be averaged: each
-        peer counts its own batches there."""
+        """The persistent integer buffers by name. They are not in the vector, because per-peer batch counters must not be averaged."""
         saved = self.module.state_dict().keys()
         buffers = self.module.named_buffers(remove_duplicate=False)
         return {name: b for name, b in buffers if name in saved and not b.is_floating_point()}
@@ -130,7 +131,7 @@ class FlatModel:
 
 
 def _mixed_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return all float buffers that are saved with the model, by name, because peers average them like parameters."""
+    """Return the persistent float buffers by name. Peers average them like parameters."""
     found: dict[str, Tensor] = {}
     seen: set[int] = set()
     for path, part in module.named_modules():

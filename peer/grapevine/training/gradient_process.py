@@ -43,12 +43,11 @@ DAEMON_NICENESS: Final = 5
 
 
 class GradientWorkerFailed(Exception):
-    """The code of the task has raised an error in the process that computes gradients. The message contains this error."""
+    """The task raised an exception in the gradient process. The message includes it."""
 
 
 class GradientWorkerDied(Exception):
-    """The process that computes gradients has ended. The message completes a sentence about this process, for instance "was killed by
-    signal 9"."""
+    """The gradient process exited. The message says how, for example "was killed by signal 9"."""
 
 
 def lower_priority() -> None:
@@ -62,7 +61,7 @@ def lower_priority() -> None:
 
 
 class GradientProcess:
-    """Computes gradients like a `LocalGradientWorker`, but in a process of its own. The results have the same bits.
+    """Runs a `LocalGradientWorker` in a child process, with bitwise identical results.
 
     The constructor forks, so call it before any thread starts. Only one thread may call the methods, except `close`.
 
@@ -97,7 +96,7 @@ class GradientProcess:
         if self.pid == 0:
             self._run(daemon, theirs, gradient_worker, num_threads, device)
         theirs.close()
-        self._status: int | None = None  # of the process, after its end
+        self._status: int | None = None  # set when the process has exited
         self._is_loaded = False
         self.request(first)
         self._is_testing = True  # whether the next result belongs to this first request
@@ -112,13 +111,15 @@ class GradientProcess:
         self._is_loaded = True
 
     def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
-        """Compute the gradient of the samples with these indices [b] in the data set. The gradient [d] is valid until the next request.
-
-        Raises GradientWorkerFailed and GradientWorkerDied.
+        """Compute the gradient of the samples with these indices [b]. The gradient [d] is valid until the next request.
 
         Args:
             seed: The seed for the task's random numbers.
-            position: How many samples the peer has used before.
+            position: The number of samples that the peer consumed before these.
+
+        Raises:
+            GradientWorkerFailed: If the task raised an exception.
+            GradientWorkerDied: If the child process exited.
         """
         self.request(indices, seed, position)
         return self.result()
@@ -148,11 +149,14 @@ class GradientProcess:
         return Chunk(self._gradient, self._num_samples, result.loss_sum, result.is_finite)
 
     def test(self, stalled: float, at_most: float) -> None:
-        """Wait until the new process has computed the first gradient, but at most `at_most` seconds.
+        """Check that the child process works, by waiting up to `at_most` seconds for its first gradient.
 
-        If a thread has held a lock at the time of the fork, the new process may wait for this lock forever. Therefore this raises
-        TimeoutError if the process uses no processor time for `stalled` seconds. Also raises GradientWorkerFailed and GradientWorkerDied.
-        After an error, only `close` may be called.
+        The child can deadlock if another thread held a lock during the fork. After an error, only `close` may be called.
+
+        Raises:
+            TimeoutError: If the child uses no CPU time for `stalled` seconds.
+            GradientWorkerFailed: If the task raised an exception.
+            GradientWorkerDied: If the child exited.
         """
         begun = since = time.monotonic()
         used = _processor_ticks(self.pid)
@@ -176,8 +180,10 @@ class GradientProcess:
         return result
 
     def close(self) -> None:
-        """End the process, even while it computes a gradient. A call of `compute` in another thread then raises GradientWorkerDied. Further
-        calls of `close` do nothing."""
+        """Terminate the process, even during a computation. This is idempotent.
+
+        A concurrent call of `compute` raises GradientWorkerDied.
+        """
         if self._status is None:
             with suppress(ProcessLookupError):  # another thread has noticed its end in `_exit_reason`
                 os.kill(self.pid, signal.SIGKILL)
@@ -235,7 +241,7 @@ class GradientProcess:
 
 
 def shared_model(module: nn.Module) -> FlatModel:
-    """Return the vector of a model. Its memory, and that of all buffers, is shared with processes that are forked later."""
+    """Flatten a model into memory that is shared with processes forked later. All its buffers are shared too."""
     model = FlatModel(module, memory=partial(map_vector, None))
     for buffer in model.integers.values():
         if buffer.numel():
@@ -249,8 +255,7 @@ def _copy(values: Mapping[str, Tensor], to: Mapping[str, Tensor]) -> None:
 
 
 def _processor_ticks(pid: int) -> int:
-    """Return how much processor time a process has used since its start, in clock ticks of the kernel. Return -1 if the process has
-    ended."""
+    """Return the total CPU time of a process in clock ticks, or -1 if it has exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
@@ -268,7 +273,7 @@ def _detach_from_daemon(daemon: int, connection: Connection) -> None:
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a killed process does not flush
     if os.getppid() != daemon:
         raise ConnectionResetError("the daemon has already ended")
-    # The workers of a DataLoader need the pipe to the process in which Python's `multiprocessing` registers its resources.
+    # DataLoader workers need the pipe to the resource tracker of `multiprocessing`.
     used = {0, 1, 2, resource_tracker._resource_tracker._fd, connection.fileno()}  # type: ignore[attr-defined]
     for number in map(int, os.listdir("/proc/self/fd")):
         if number not in used and _belongs_to_daemon(number):

@@ -31,7 +31,7 @@ class MasterOptimizer:
         """Create the optimizer for a task's model.
 
         Args:
-            planned: See `Task.learning_rate_factor`.
+            planned: The cluster's total number of samples at the end of the run, for the learning-rate schedule. None if unknown.
         """
         self._task = task
         self.num_params = layout.num_params
@@ -56,7 +56,7 @@ class MasterOptimizer:
 
     @property
     def scales_with_gradient(self) -> bool:
-        """Whether half the gradient gives half the step. This is so with SGD, also with momentum."""
+        """Whether the update is linear in the gradient, as with SGD with or without momentum."""
         return self.is_plain_sgd or isinstance(self._optimizer, torch.optim.SGD)
 
     def learning_rate_factor(self, samples_clock: int) -> float:
@@ -89,8 +89,7 @@ class MasterOptimizer:
             self._x[num_params:].add_(gradient[num_params:], alpha=-scale)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of torch's optimizer, for instance its momenta. The result contains the tensors themselves, so copy them before
-        the next step."""
+        """Return the optimizer's state dict. Its tensors are not copies, so clone them before the next step."""
         return {"state": {}, "param_groups": []} if self.is_plain_sgd else self._optimizer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -110,7 +109,7 @@ class MasterOptimizer:
             raise ValueError(f"the state of the optimizer is invalid: {error}") from None
 
     def _check_shapes(self) -> None:
-        """Raise ValueError if a tensor in the state has another shape than its parameter, and is no single number."""
+        """Raise ValueError if a non-scalar state tensor does not have the shape of its parameter."""
         for param, entries in self._optimizer.state_dict()["state"].items():
             for name, value in entries.items():
                 if isinstance(value, Tensor) and value.numel() != 1 and value.shape != self._params[param].shape:

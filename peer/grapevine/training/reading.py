@@ -1,4 +1,4 @@
-"""Read the samples of a data set as batches: from memory, from a stream, or in advance with the workers of a DataLoader."""
+"""Reads batches from memory, from an iterable dataset (a stream), or from prefetching DataLoader workers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVALUATED_SAMPLES: Final = 2000
 
 
 class StreamDataset(Dataset[Any]):
-    """Makes the samples of an IterableDataset accessible by their number, without an end.
+    """Wraps an IterableDataset as an infinitely repeating map-style dataset.
 
     To return a sample that is not among the last KEPT_SAMPLES, the data set is read again from its beginning."""
 
@@ -51,7 +51,7 @@ class StreamDataset(Dataset[Any]):
                 raise TaskError(f"{type(self._samples).__name__} has no sample.")
 
 
-#: A function that returns the batch of the samples with these indices [b]. Its second argument: how many samples the peer has used before.
+#: Reads a batch, given its sample indices [b] and the number of samples that the peer consumed before it.
 Reader: TypeAlias = Callable[[Indices, int], Batch]
 
 
@@ -82,7 +82,7 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
 
 
 class WorkerReader:
-    """Reads the batches of a peer in advance, with the worker processes of torch's DataLoader."""
+    """Prefetches a peer's batches with DataLoader workers."""
 
     def __init__(self, dataset: Dataset[Any], options: Mapping[str, Any], order: SampleStream) -> None:
         if isinstance(dataset, IterableDataset):

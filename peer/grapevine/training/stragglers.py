@@ -1,4 +1,4 @@
-"""Delay the computation of chosen peers, to compare algorithms on one host under realistic conditions.
+"""Emulates stragglers by delaying selected peers, to compare algorithms on one host under realistic conditions.
 
 A spec is a value of --straggler: `peers=effect`. `peers` is `all`, or numbers and ranges such as `0`, `1,2`, `0-3`. `effect` changes how
 long a chunk takes on these peers:
@@ -68,18 +68,14 @@ class Trace:
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """A random factor by which chunks take longer. For example, `bimodal:0.1,10` is Draw("bimodal", 0.1, 10)."""
+    """The distribution of a random slowdown factor. For example, `bimodal:0.1,10` is Draw("bimodal", 0.1, 10)."""
 
     kind: str
     first: float
     second: float = 0.0
 
     def factor(self, uniform: float) -> float:
-        """Return the factor that belongs to a random number.
-
-        Args:
-            uniform: This number, from a uniform distribution over [0, 1).
-        """
+        """Transform a uniform random number from [0, 1) into a slowdown factor with this distribution."""
         match self.kind:
             case "exp":
                 return 1.0 - self.first * math.log1p(-uniform)
@@ -141,7 +137,7 @@ class Slowness:
         return self.trace is not None or any(draw.kind == "chunk-exp" for draw in self.draws)
 
     def factor(self, batch: int, chunk: int = 0) -> float:
-        """Return how many times as long as usual a chunk takes. Batches and chunks are counted from the start of the run."""
+        """Return the slowdown factor of a chunk. Batches and chunks are counted from the start of the run."""
         factor = self.constant
         for which, draw in enumerate(self.draws):
             at = (batch, which, chunk) if draw.kind == "chunk-exp" else (batch, which)
@@ -149,13 +145,14 @@ class Slowness:
         return factor
 
     def chunk_seconds(self, nominal: float, batch: int, chunk: int, size: float = 1.0) -> float:
-        """Return how many seconds a chunk takes, without pauses.
-
-        Raises TraceEnded.
+        """Return the emulated duration of a chunk in seconds, excluding pauses.
 
         Args:
-            nominal: How many seconds it takes on a device of normal speed.
-            size: The size of the chunk, compared with those of the trace.
+            nominal: Its duration on a device of normal speed.
+            size: Its size relative to the chunks of the trace.
+
+        Raises:
+            TraceEnded: If the trace has no entry for this chunk.
         """
         return (nominal if self.trace is None else size * self.trace.of(chunk)) * self.factor(batch, chunk)
 
@@ -181,10 +178,11 @@ class Slowness:
 def parse(specs: Sequence[str], num_peers: int, seed: int = 0) -> list[Slowness]:
     """Return the delays of the peers 0 .. num_peers-1.
 
-    Raises StragglerError.
-
     Args:
         specs: The values of --straggler.
+
+    Raises:
+        StragglerError: If a value or a trace file is invalid.
     """
     peers = [Slowness(seed, peer) for peer in range(num_peers)]
     for spec in specs:

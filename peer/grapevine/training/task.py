@@ -67,10 +67,12 @@ class Batch(NamedTuple):
 
     @classmethod
     def of(cls, collated: Any) -> Batch:
-        """Split a batch into the inputs of the model and the targets.
+        """Split a batch into the model's inputs and the targets.
 
-        collated: the samples of a data set, combined by a collate function. It has one of these forms: (input, ..., target), a dict of the
-        model's arguments, or an input that is also the target."""
+        Args:
+            collated: The output of the collate function: (input, ..., target), a dict of the model's arguments, or an input that is also
+                the target.
+        """
         if isinstance(collated, Mapping):
             return cls(collated, collated)
         if isinstance(collated, tuple | list) and len(collated) > 1:
@@ -302,7 +304,7 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
     with _GENERATORS:
         random.seed(seed)
         np.random.seed(seed & 0xFFFFFFFF)
-        # torch.manual_seed would also store a call for each unused accelerator, every time.
+        # Each torch.manual_seed would also queue a lazy call for every uninitialized accelerator.
         torch.default_generator.manual_seed(seed)
         if is_accelerator(device):
             seed_accelerator(device, seed)
@@ -325,7 +327,7 @@ def _has_accelerators() -> bool:
 def build_model(task: Task, seed: int) -> nn.Module:
     """Return a new model whose parameters depend only on the seed. torch's global generator is not changed. Raises TaskError."""
     with preserved_generator():
-        # torch.manual_seed would store this call, with its stack, for each kind of accelerator that this build of torch does not support.
+        # torch.manual_seed would queue a lazy call, with a stack trace, for each backend that this build does not support.
         seed_all = torch.manual_seed if _has_accelerators() else torch.default_generator.manual_seed
         seed_all(seed)
         with _explained(f"model() of task {task.name!r} failed"):
@@ -362,8 +364,14 @@ def load_task(spec: str, *, check: bool = True) -> Task:
 
 
 def check_task(task: Task) -> Dataset[Any]:
-    """Compute the loss of two training samples with a temporary model, and raise TaskError if the task has a mistake. Return the training
-    set, because loading it again may take long."""
+    """Validate a task by computing the loss of two training samples with a temporary model.
+
+    Returns:
+        The training set, which may be slow to load again.
+
+    Raises:
+        TaskError: If the check fails.
+    """
     module = build_model(task, seed=0)
     dataset, samples = _two_samples(task, "train_data")
     _two_samples(task, "test_data")
@@ -421,7 +429,7 @@ def _find_class(module: ModuleType, name: str) -> type[Task]:
 
 @contextmanager
 def _explained(what: str) -> Iterator[None]:
-    """Replace each exception in a `with` block by a TaskError with one line of text. what: the beginning of the line."""
+    """Convert any exception in a `with` block to a TaskError with a one-line message that starts with `what`."""
     try:
         yield
     except TaskError:

@@ -39,15 +39,16 @@ from grapevine.training.stragglers import Slowness
 
 @dataclass(frozen=True, slots=True)
 class ChunkEvent:
-    """The report of the trainer on one chunk.
+    """The trainer's report on one chunk.
 
     Attributes:
-        round: The round of its parameters.
-        verdict: None if the code of the task has raised `error`. The trainer has then stopped.
+        round: The round in which its parameters were read.
+        verdict: What happened to its gradient. None if the task raised `error`, which stops the trainer.
         staleness: The number of rounds since its parameters were read.
         quota_done: Whether the open round has all its chunks.
         nonfinite_in_a_row: The number of consecutive chunks with NaN or infinite gradients.
-        started, finished: Times of the trainer's clock (perf_counter).
+        started: The start time on the trainer's clock (perf_counter).
+        finished: The end time on the same clock.
     """
 
     round: int
@@ -88,10 +89,10 @@ class GradientWorker(Protocol):
 
 
 class _Seconds(NamedTuple):
-    """How many seconds the trainer has computed and how many it was idle, until the time `since`.
+    """The trainer's accumulated compute time and idle time, up to the timestamp `since`.
 
     Attributes:
-        state: What it does since then.
+        state: The trainer's activity since that timestamp.
     """
 
     computing: float = 0.0
@@ -111,10 +112,13 @@ class _Work(NamedTuple):
     """A chunk whose computation has started.
 
     Attributes:
-        number, batch: The numbers of the chunk and of its batch since the start of the run.
-        indices, seed, position: From the `SampleStream`.
-        begin: When it should start according to the emulated delays.
-        started: When it has really started.
+        number: The index of the chunk since the start of the run.
+        batch: The index of its batch since the start of the run.
+        indices: The dataset indices of its samples.
+        seed: The seed for the task's random numbers.
+        position: Its offset in the `SampleStream`.
+        begin: The scheduled start time under the emulated delays.
+        started: The actual start time.
     """
 
     number: int
@@ -171,8 +175,7 @@ class Trainer:
         self._thread.start()
 
     def begin(self) -> None:
-        """Set the start of the training to now. `seconds` and the emulated pauses count from this time. Without this call, they count from
-        the first call of `open`."""
+        """Mark the start of training, from which `seconds` and the emulated pauses count. The default is the first `open`."""
         self._began_at = self._clock.now()
 
     def stop(self, timeout: float) -> bool:
@@ -250,7 +253,7 @@ class Trainer:
 
     @property
     def position(self) -> int:
-        """How many samples `close` has returned, or were dropped. If the process of the peer ends, a new process continues there."""
+        """The sample offset at which a restarted peer resumes. It counts the samples that `close` returned or that were dropped."""
         with self._condition:
             return self._stream.position - self._accumulator.in_flight_samples - self._accumulator.pending_samples
 
@@ -284,8 +287,7 @@ class Trainer:
 
     @property
     def seconds(self) -> tuple[float, float]:
-        """How many seconds the trainer has computed, and how many it was idle, from `begin` until now or `stop`. 0 before the first
-        `open`."""
+        """The compute time and the idle time from `begin` until now or `stop`. Both are 0 before the first `open`."""
         return self._seconds.until(self._clock.now())
 
     def _run(self) -> None:
@@ -366,10 +368,11 @@ class Trainer:
     def _seconds_of(self, work: _Work, computed: float) -> float:
         """Return how long a chunk takes on the emulated device.
 
-        Raises TraceEnded.
-
         Args:
-            computed: When it was really finished.
+            computed: The time at which the real computation finished.
+
+        Raises:
+            TraceEnded: If the trace has no entry for this chunk.
         """
         size = len(work.indices) / self._chunk_samples
         nominal = size * self._chunk_seconds or computed - work.started

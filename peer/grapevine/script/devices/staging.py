@@ -35,7 +35,7 @@ class Staging:
             self._down, self._up = self._backend.Stream(device), self._backend.Stream(device)
 
     def use_for(self, vector: Tensor) -> bool:
-        """Give `memory` the size and the type of a vector. Return False if it is too small."""
+        """Make `memory` a view with the size and dtype of a vector. Return False if the staging buffer is too small."""
         if fits := vector.nbytes <= len(self._bytes):
             self.memory = self._bytes[: vector.nbytes].view(vector.dtype)
         return fits

@@ -50,7 +50,7 @@ def bytes_of(tensor: Tensor) -> Tensor:
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a tensor of the CPU on a device, without waiting for the device."""
+    """Copy a CPU tensor to a device without synchronizing."""
     if not has_pinned_memory(device):
         return tensor.to(device)
     return tensor.pin_memory().to(device, non_blocking=True)
@@ -60,7 +60,7 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:
-    """Give a tensor of the script new values, unnoticed by autograd. It may be expanded, or come from inference mode."""
+    """Overwrite a script's tensor in place, bypassing autograd. This also works for expanded and inference tensors."""
     try:
         tensor.data.copy_(value)
     except RuntimeError:  # this is rare, and a check would cost time for each tensor in each step
@@ -99,12 +99,12 @@ class _Bucket(NamedTuple):
     is_last: bool
 
     def new_memory(self) -> Tensor:
-        """Return a vector of the host for all tensors."""
+        """Allocate a flat host buffer for all tensors of the bucket."""
         like, size = self.pairs[0].of_script, sum(pair.on_host.numel() for pair in self.pairs)
         return torch.empty(size, dtype=like.dtype, device="cpu", pin_memory=has_pinned_memory(like.device))
 
     def can_overlap(self) -> bool:
-        """The copy of the last bucket waits for all earlier ones."""
+        """Whether the copy can be non-blocking. The last bucket's copy blocks, and thereby waits for all earlier ones."""
         return not self.is_last and has_pinned_memory(self.pairs[0].of_script.device)
 
     def parts(self, vector: Tensor) -> Iterator[tuple[Pair, Tensor]]:
@@ -156,5 +156,5 @@ def copy_from_host(pairs: Sequence[Pair]) -> None:
 
 
 def pairs_of(vector: Tensor, tensors: Sequence[Tensor]) -> list[Pair]:
-    """Return each tensor with its part of a vector that contains all of them."""
+    """Pair each tensor with its slice of a flat vector."""
     return [*map(Pair, vector.split_with_sizes([each.numel() for each in tensors]), tensors)]

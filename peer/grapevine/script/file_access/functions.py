@@ -1,4 +1,4 @@
-"""The functions that write and read a script's files, grouped by what they do. Each guard of files replaces some of these groups."""
+"""Lists and patches the functions with which a script reads and writes files. Each file guard patches some of these groups."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ LINK: Final[Functions] = ((os, "symlink"),)
 MAKE_FOLDER: Final[Functions] = ((os, "mkdir"),)
 MAKE_TEMPORARY_FOLDER: Final[Functions] = ((tempfile, "mkdtemp"),)
 
-#: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
+#: The parameter names of the save functions of torch and safetensors: first the content, then the path.
 SAVE_ARGUMENTS: Final = ("obj", "tensors", "f", "filename")
-#: A file is text if this many of its first bytes contain no zero.
+#: A file counts as text if there is no null byte within this many leading bytes.
 TEXT_BYTES: Final = 1 << 16
 
 
@@ -56,7 +56,7 @@ def is_binary(path: Any) -> bool:
 
 @contextmanager
 def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterator[None]:
-    """Replace groups of functions inside a `with` block. A wrapper gets each old function of its group, and returns the new one."""
+    """Patch groups of functions inside a `with` block. Each group's wrapper takes an original function and returns its replacement."""
     with ExitStack() as stack:
         for functions, wrap in wrappers.items():
             for module, name in functions:
@@ -85,7 +85,7 @@ def patchable_glob() -> Iterator[None]:
 
 
 def by_position(function: Method, *names: str) -> Method:
-    """Return a version of a function that gets the arguments with these names by position."""
+    """Wrap a function so that it receives the named arguments positionally, even if the caller passes keywords."""
 
     @wraps(function)
     def new(*args: Any, **options: Any) -> Any:

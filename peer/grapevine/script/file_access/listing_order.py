@@ -1,7 +1,8 @@
-"""Gives all peers the same order of the files in a folder, because scripts number their samples and classes in this order.
+"""Makes directory listings have the same order on all peers, because scripts derive sample and class indices from it.
 
-It is the order of the peer that lists the folder first. Sorting would give other numbers than `python` does. A private
-copy of a folder has the order of its original."""
+All peers adopt the order of the first peer that lists the folder. Sorting would give different indices than a plain `python` run. A private
+copy of a folder is listed in the order of its original.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +45,7 @@ class Entries:
 
 
 class PlacedEntry:
-    """An `os.DirEntry` that has its path in this folder, wherever its file is. From Python 3.14 on, `Path.glob` returns these paths."""
+    """An `os.DirEntry` whose path is in the listed folder, wherever the file is stored. Since Python 3.14, `Path.glob` uses this path."""
 
     def __init__(self, entry: os.DirEntry[str], folder: str | os.PathLike[str]) -> None:
         self._entry, self.path = entry, os.path.join(folder, entry.name)

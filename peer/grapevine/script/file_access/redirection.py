@@ -1,10 +1,10 @@
-"""Redirects what a process writes outside its private copy of the folder (launch/folders/private_copy.py), and finds the file of its model.
+"""Redirects a worker's writes outside its private copy of the folder (launch/folders/private_copy.py), and locates its saved model.
 
-Such a file has an absolute path in the script, or lies behind a link to something that was too large to copy. It goes to a folder of this
-process. If the process reads it again, it gets its own. This works only for the functions of Python, torch and safetensors.
+Such writes use an absolute path, or follow a symlink to something that was too large to copy. They go to a per-process folder, and later
+reads return the redirected file. Only the file functions of Python, torch and safetensors are covered.
 
-Before its first step, a script may download data or prepare them for other programs. So until then, new files other than checkpoints are
-not redirected. Those that are still open at the first step, such as a log, are redirected then.
+Before its first step, a script may download data or prepare it for other programs. So until then, new files other than checkpoints are not
+redirected. Files that are still open at the first step, such as logs, are redirected at that point.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
 CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
 #: `OwnFiles` replaces these functions.
 _delete, _move, _open = os.unlink, os.replace, open
-#: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
+#: A file that is renamed to one of these suffixes is a checkpoint. Lightning first writes a temporary file.
 CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 #: A script that looks for a missing file POLLS times is polling for it, as for a stop file. At most MAX_MISSED files are tracked.
 POLLS, MAX_MISSED = 3, 10_000
@@ -73,7 +73,7 @@ class OwnFiles:
         self._exclusive: set[Path] = set()  # locks and temporary files, which no other process uses
 
     def begin(self) -> None:
-        """Redirect the files that the script has opened before its first step and still writes, because this step comes now."""
+        """Redirect the files that the script still has open for writing. Call this at the first step."""
         for reference, path in self._early:
             file = reference()
             if file is None or file.closed:
@@ -84,7 +84,7 @@ class OwnFiles:
         self._early.clear()
 
     def write(self, save: Method) -> Method:
-        """Return a new version of a function that writes a checkpoint. Its second argument is the path."""
+        """Wrap a function that writes a checkpoint to the path in its second argument."""
 
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
@@ -93,7 +93,7 @@ class OwnFiles:
         return by_position(new, *SAVE_ARGUMENTS)
 
     def read(self, load: Method) -> Method:
-        """Return a new version of a function whose first argument is the path of a file that it reads."""
+        """Wrap a function that reads the file at the path in its first argument."""
 
         @wraps(load)
         def new(source: Any, *args: Any, **options: Any) -> Any:
@@ -107,7 +107,7 @@ class OwnFiles:
         return by_position(new, "f", "filename", "path")
 
     def _polled(self, path: Any) -> Path | None:
-        """Return where a missing file of the private copy is, if the script waits for it and the user's folder has it now."""
+        """Return the path to use for a missing file that the script polls for, once it appears in the user's folder. Otherwise None."""
         if not self._is_in_copy(path):
             return None
         if len(self._misses) > MAX_MISSED:
@@ -122,11 +122,11 @@ class OwnFiles:
         return place
 
     def load(self, load: Method) -> Method:
-        """Like `read`, for a function that reads weights."""
+        """Wrap a function that loads weights from the path in its first argument."""
         return self.read(load)
 
     def open(self, old: Method) -> Method:
-        """Return a new version of `open`."""
+        """Wrap `open`."""
 
         @wraps(old)
         def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
@@ -150,7 +150,7 @@ class OwnFiles:
         return new
 
     def open_descriptor(self, old: Method) -> Method:
-        """Return a new version of `os.open`. It redirects nothing."""
+        """Wrap `os.open`, without redirecting it."""
 
         @wraps(old)
         def new(path: Any, flags: int, *args: Any, **options: Any) -> Any:
@@ -162,7 +162,7 @@ class OwnFiles:
         return new
 
     def make_folder(self, old: Method) -> Method:
-        """Return a new version of `tempfile.mkdtemp`."""
+        """Wrap `tempfile.mkdtemp`."""
 
         @wraps(old)
         def new(*args: Any, **options: Any) -> Any:
@@ -174,8 +174,7 @@ class OwnFiles:
         return new
 
     def change(self, old: Method) -> Method:
-        """Return a new version of a function that moves or deletes a file or folder. The first worker does this with the common
-        ones."""
+        """Wrap a function that moves or deletes a file or folder. Shared paths are left to the first worker."""
         is_deleting = old.__name__ not in ("rename", "replace")
 
         @wraps(old)
@@ -219,7 +218,7 @@ class OwnFiles:
         return by_position(new, "src", "dst", "path")
 
     def link(self, old: Method) -> Method:
-        """Return a new version of `os.symlink`, with which scripts name their best checkpoint."""
+        """Wrap `os.symlink`, which scripts use to mark their best checkpoint."""
 
         @wraps(old)
         def new(source: Any, target: Any, *args: Any, **options: Any) -> None:
@@ -231,7 +230,7 @@ class OwnFiles:
         return by_position(new, "src", "dst")
 
     def _release(self, path: Any, is_deleting: bool) -> bool:
-        """Return whether this process may move or delete a common file or folder. If so, it is no longer its own."""
+        """Return whether this process may move or delete a shared path, and give up any exclusive ownership of it."""
         path = absolute_path(path)
         is_exclusive = path in self._exclusive
         self._exclusive.discard(path)
@@ -243,7 +242,7 @@ class OwnFiles:
         return True
 
     def _copy(self, source: Any, target: Any) -> Path:
-        """Copy a file to the path of this process for another one, and return this path."""
+        """Copy `source` to this process's private path for `target`, and return that path."""
         with _open(source, "rb") as old, _open(self._own(target), "wb") as new:
             shutil.copyfileobj(old, new)
         return self._own(target)
@@ -253,7 +252,7 @@ class OwnFiles:
         return self._written.get(absolute_path(path)) if is_path(path) and self._written else None
 
     def _own(self, path: Any) -> Path:
-        """Return the path of this process for a file that it writes."""
+        """Return the private path to which this process's writes of a file are redirected."""
         path = absolute_path(path)
         if self._is_in_copy(path):
             _detach(path, keeps_content=False)
@@ -281,7 +280,7 @@ class OwnFiles:
 
 
 def reopen(file: IO[Any], path: Path) -> None:
-    """Let an open file continue in its copy at this path. Raises OSError."""
+    """Redirect an open file object to its copy at this path. Raises OSError."""
     position = os.lseek(file.fileno(), 0, os.SEEK_CUR)
     new = os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0))
     os.dup2(new, file.fileno(), inheritable=False)
@@ -294,7 +293,7 @@ def absolute_path(path: Any) -> Path:
 
 
 def place_of(path: Any) -> Path:
-    """Return the absolute path of a file, without links among its folders."""
+    """Return a file's absolute path, with the symlinks in its parent folders resolved."""
     path = absolute_path(path)
     return Path(os.path.realpath(path.parent), path.name)
 
@@ -355,7 +354,7 @@ def recorded_files() -> Iterator[list[Path]]:
 
 
 def place_of_model(written: Sequence[Path]) -> Path | None:
-    """Return the last file that was written. If there are several in a folder of their own, as in a checkpoint, return the folder."""
+    """Return where the model was saved: the last written file, or its folder if that holds a multi-file checkpoint."""
     written = [path for path in written if path.exists()]
     if not written:
         return None
@@ -376,7 +375,7 @@ def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iter
 
 @contextmanager
 def redirected(files: OwnFiles) -> Iterator[None]:
-    """Let Python's functions for files use these files, inside a `with` block."""
+    """Patch Python's file functions to use this redirection inside a `with` block."""
     with replaced(
         {
             METADATA: files.read,

@@ -1,11 +1,14 @@
 """Shows a restarted script its files as they were when the run began, so that it starts like the other peers did.
 
-A script that resumed from its own newest checkpoint would not match the log of the cluster. So the files that the run has created are
-hidden, and those that it has replaced come from their backups (journal.py). Nothing is moved on disk. While the script is behind,
-its changes of these files go to stand-ins, so a kill at any moment leaves the newest checkpoint in place. The same holds for a
-peer that falls behind without a restart: its script would prune the last checkpoint that has weights.
+A script that resumed from its own newest checkpoint would not match the cluster's log. So files that the run created are hidden, and files
+that it replaced are read from their backups (journal.py). Nothing is moved on disk.
 
-These patches lie below those of stale_weights.py, and never see a write of stale weights."""
+While the script catches up, its changes to these files go to temporary files (stand-ins), so the newest checkpoint survives a kill at any
+moment. This also applies to a peer that falls behind without a restart, whose script would otherwise prune the last checkpoint with valid
+weights.
+
+The patches of stale_weights.py wrap these patches, so writes of stale weights never reach this module.
+"""
 
 from __future__ import annotations
 
@@ -79,13 +82,13 @@ class FileRewind:
         self._names = {path.name for path in self._earlier}  # rules out most paths without resolving their links
         self._last_save = journal.last_save or -1
         self._last_step = journal.last_step
-        self._inputs: set[Path] = set()  # what the script has read before its training, and the folders above
-        self._prepared: set[Path] = set()  # what it has created before its training
+        self._inputs: set[Path] = set()  # paths read before training, and their parent folders
+        self._prepared: set[Path] = set()  # paths created before training
         self._recreated: set[Path] = set()  # paths from the journal that were absent at the restart
         self._written = OrderedDict[Path, None]()  # the paths last written with valid weights, and the folders above
         self._stand_ins: dict[Path, Path] = {}
         self._open_files = WeakKeyDictionary[IO[Any], str]()  # with the paths of their stand-ins
-        self._deleted: dict[Path, int] = {}  # what the script believes it has deleted, with the modification times
+        self._deleted: dict[Path, int] = {}  # deferred deletions, with modification times
         self._saving: dict[Path, int] = {}
         self._newer: dict[Path, int] = {}  # the binary files since the last of those deletions, with their calls
         self._has_warned = False
@@ -378,7 +381,7 @@ class FileRewind:
         self._view = {path: None for path, shown in [*self._view.items()] if shown is None and path in hidden}
 
     def _apply_deletions(self) -> None:
-        """Delete what the script believes it has deleted, if it has saved a checkpoint since."""
+        """Perform the deferred deletions, if the script has saved a checkpoint since it requested them."""
         newer, self._newer = self._newer, {}
         if _largest_binary(newer) < MIN_SIZE_RATIO * _largest_binary(self._deleted):
             return
@@ -394,7 +397,7 @@ class FileRewind:
     # the journal
 
     def _record(self, place: Path, *, is_save: bool = False, is_new_folder: bool = False) -> None:
-        """Add a change of the disk to the journal, before it happens."""
+        """Record a file system change in the journal, before it happens."""
         journal, progress = self._journal, self._progress()
         is_new = not os.path.lexists(place)
         place = original(place)

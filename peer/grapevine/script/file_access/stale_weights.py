@@ -1,4 +1,4 @@
-"""Keeps the stale weights of a fast-forward out of the user's files.
+"""Keeps stale weights out of the user's files while a peer fast-forwards its script to catch up with the cluster.
 
 Checkpoints and other binary files that the script writes meanwhile go to a temporary folder. A file with that name stays as it was, or
 absent. If the script reads such a file later, it gets the temporary one, and its weights count as stale again."""
@@ -112,12 +112,12 @@ class StaleWeightGuard(OwnFiles):
         return {"began at": self._began_at, "home": self._home, "withheld": unsaved, "files": files}
 
     def expect(self, described: Mapping[str, Any]) -> None:
-        """Keep the files of the interrupted run until `resume`. A script that keeps only its newest ones would delete them."""
+        """Protect the interrupted run's files until `resume`. A script that prunes old checkpoints would delete them."""
         if {*self._home} & {*described["home"]}:
             self._earlier.expect(described.get("files", {}))
 
     def resume(self, described: Mapping[str, Any]) -> None:
-        """Handle the end of a fast-forward to a checkpoint. The files that the interrupted run has written here have the valid weights."""
+        """Adopt the interrupted run's local files, which have valid weights, when the fast-forward reaches its checkpoint."""
         self._began_at = described["began at"]
         if not {*self._home} & {*described["home"]}:
             return
@@ -149,7 +149,7 @@ class StaleWeightGuard(OwnFiles):
         self._kept.clear()
 
     def originals(self) -> list[str]:
-        """Return the files that the script has not written, as paths outside a private copy."""
+        """Return the paths of the withheld files, mapped from the private copy to the user's folder."""
         return [str(original(place_of(path))) for path in [*self._written]]
 
     def _is_in_copy(self, path: Any) -> bool:
@@ -176,7 +176,7 @@ class StaleWeightGuard(OwnFiles):
         return self._is_wrong() and self._has_fallen_behind
 
     def _target(self, path: Any) -> Any:
-        """Return where a file with weights goes."""
+        """Return the path to which a file with weights is actually written."""
         if self._patches is not None and self.is_result(path):
             self._earlier.see_write(absolute_path(path))
         if self._withholds():

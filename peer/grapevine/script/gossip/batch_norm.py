@@ -82,7 +82,7 @@ class BatchNormFreezer:
         return new
 
     def _wrap_reset(self, reset: Method) -> Method:
-        """A layer needs a new warm-up after its statistics are discarded, by `swa_utils.update_bn` or by loading the initial weights."""
+        """Restart a layer's warm-up when its statistics are discarded, by `swa_utils.update_bn` or by loading the initial weights."""
 
         @wraps(reset)
         def new(module: nn.Module, *args: Any, **options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""A script whose optimizer gets the mean gradient of all peers, from ring all-reduce (grapevine/daemon/gossip/gradient_link.py)."""
+"""Synchronous training of a script, with gradients averaged by ring all-reduce (grapevine/daemon/gossip/gradient_link.py)."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class CommonSteps(Participant):
             weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
             if self._request.has_own_data and not (own.present or count.is_following):  # GradScaler has dropped it
                 weight = 0.0
-            # A site that passes over its data more often than the largest one gets no more weight for that.
+            # A site that runs more epochs than the largest site gets no additional weight for that.
             weight *= count.plan.size * count.plan.stride
             settings, rate = self._settings(optimizer, own)
             offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)

@@ -61,7 +61,7 @@ class FeatureShift:
         self.should_freeze = self.shift >= MIN_SHIFT and step - self._peak_step + 1 >= WARM_UP
 
     def after_average(self) -> None:
-        """Call this when the layers have the common statistics again."""
+        """Update the measurement. Call this once the layers hold the averaged statistics."""
         for each in self._windows:
             each.end_step()
         self._windows = self._windows or [*map(_Window, self._layers)]
@@ -72,7 +72,7 @@ class FeatureShift:
 
 
 class _Window:
-    """Compares the average change of a running mean at this site with the common one. A drift from training is in both, and cancels."""
+    """Compares the average local change of a running mean with its global change. Drift from training affects both, and cancels."""
 
     def __init__(self, layer: nn.Module) -> None:
         self._layer, self._count = layer, int(layer.get_buffer("num_batches_tracked"))

@@ -1,4 +1,4 @@
-"""The weights of a script outside its `ModelVector`: frozen layers, a separate feature extractor, a moving average.
+"""Synchronizes the weights that gossip does not average, such as frozen layers, a separate feature extractor, or an EMA.
 
 The daemons compare their checksums at the start of a phase, and copy only those that differ (grapevine/daemon/gossip/frozen_copy.py)."""
 
@@ -36,7 +36,7 @@ from grapevine.system.torch_internals import (
     own_parameters,
 )
 
-#: All private buffers together have a checksum of 16 bits. With a longer one, another site could find a single value by trying all.
+#: All private buffers share one 16-bit checksum. A longer one would let another site recover a single value by brute force.
 SHORT: Final = 0xFFFF
 CURE: Final = "call torch.manual_seed directly before the script creates its models, and load the same files"
 COPIED: Final = (
@@ -46,7 +46,7 @@ COPIED: Final = (
 
 
 def checksum_of(tensors: Iterable[Tensor]) -> int:
-    """Return 32 bits that depend neither on the order of the tensors nor on copies among them."""
+    """Return a 32-bit checksum that ignores the order of the tensors and duplicates among them."""
     return zlib.crc32(repr(sorted({int(checksum(each)) for each in tensors if has_checksum(each)})).encode())
 
 

@@ -1,4 +1,4 @@
-"""Makes a training loop the trainer of a gossip algorithm. It passes what the hooks see to the `Participant` of the current phase."""
+"""Runs a training loop under a gossip algorithm, by forwarding its hook events to the current phase's `Participant`."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ class GossipLoop:
         self._times.loss = None if loss is None else float(loss)
 
     def has_run_out(self, error: BaseException | None) -> bool:
-        """Return False, because a loop gets all its batches."""
+        """Return False, because this engine never withholds batches from the loop."""
         return False
 
     @property
@@ -198,7 +198,7 @@ class GossipLoop:
             print_warning(f"the averaged model lacks the last steps of {num_lost} lost peer(s)")
 
     def close(self, *, is_complete: bool = True) -> None:
-        """Leave the cluster. is_complete: whether the script has ended normally."""
+        """Leave the cluster. `is_complete` is whether the script ended normally."""
         if os.getpid() != self._pid:
             return
         if is_complete and self._script is not None:
@@ -214,7 +214,7 @@ class GossipLoop:
         self._daemon.close()
 
     def _finish(self, script: Participant) -> None:
-        # A script that has ended can't use the mean any more. With common gradients, it has had this model anyway.
+        # A finished script can no longer use the averaged model. With all-reduced gradients, it already had that model.
         is_late = self.gradients.is_whole_process and not script.has_mean and isinstance(script, OwnSteps)
         if self._request.has_own_data or not self.gradients.is_whole_process:
             self.end_loop()
@@ -360,7 +360,7 @@ class GossipLoop:
             return
         part = WHOLE if self._request.has_own_data else script.mixed.share.part
         self.batches.use_part(part, 0, self._daemon.join().peer)
-        # A loader requests batches in advance, and the first one after the skipped steps must have its samples.
+        # Loaders prefetch, and the first batch after the skipped steps must contain its real samples.
         lead = (self.batches.num_ahead + 2) * script.count.plan.stride
         if script.is_over or script.count.steps + lead < script.mixed.position:
             self.batches.skip()

@@ -25,7 +25,7 @@ from grapevine.script.loader.passes import OWN_FOLDER
 from grapevine.script.patching import Method, outside_compiler, patched
 from grapevine.system.torch_internals import LoaderIterator
 
-#: After these instructions, the next one does not follow.
+#: Instructions that never fall through to the next one.
 _JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _RETURNS: Final = ("RETURN_VALUE", "RETURN_CONST")
 _ENDS: Final = (*_JUMPS, *_RETURNS, "RAISE_VARARGS", "RERAISE")
@@ -53,7 +53,7 @@ def loop_around(code: CodeType, offset: int) -> frozenset[int]:
 
 
 def _package(frame: FrameType) -> str:
-    """Return the top-level package of a call. Modules without one belong together if they are in the same folder."""
+    """Return the top-level package of a frame, or its folder if the module is not in a package."""
     return (frame.f_globals.get("__package__") or "").partition(".")[0] or os.path.dirname(frame.f_code.co_filename)
 
 
@@ -71,7 +71,7 @@ class LoopEnd:
         self._inside: frozenset[int] = frozenset()
         self._first_calls: dict[CodeType, FrameType | None] = {}
         self._handled: BaseException | None = None
-        self._ignore: Any = lambda frame, event, argument: None  # the trace function for all other calls
+        self._ignore: Any = lambda frame, event, argument: None  # the trace function for all other frames
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -111,7 +111,7 @@ class LoopEnd:
         looping function counts only once it calls that function a second time, unless it is in the script itself.
         """
         frame: FrameType | None = sys._getframe()
-        entry = inner = None  # with a loop around the step: the outermost call of another package, and the last call
+        entry = inner = None  # frames that loop around the step: the outermost of another package, and the last one
         while frame is not None and frame is not self._outside:
             if not frame.f_code.co_filename.startswith(OWN_FOLDER) and _package(frame) != "torch":
                 if inner is not None and _package(inner) != _package(frame):
@@ -139,7 +139,7 @@ class LoopEnd:
         operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if operation in ("PUSH_EXC_INFO", "YIELD_VALUE") or (event == "line" and sys.exception() is not self._handled):
             return self._see
-        if event == "return" and operation not in _RETURNS:  # an exception leaves this call
+        if event == "return" and operation not in _RETURNS:  # an exception propagates out of this frame
             self._frame, self._inside = frame.f_back, frozenset()
             if self._frame is not None and not self._frame.f_code.co_filename.startswith(OWN_FOLDER):
                 self._frame.f_trace = self._see

@@ -1,4 +1,4 @@
-"""The trained parameters of a script and the float buffers of their modules, as one vector [d] that it shares with its daemon."""
+"""Flattens a script's trained parameters and their modules' float buffers into one vector [d] that is shared with the daemon."""
 
 from __future__ import annotations
 
@@ -95,7 +95,10 @@ class ModelVector:
         )
 
     def lacks(self, optimizers: Sequence[Optimizer]) -> bool:
-        """Return whether these optimizers are about to train other parameters. Plain tensors do not count, as they can be samples."""
+        """Return whether these optimizers are about to train parameters outside the vector.
+
+        Plain tensors are ignored, because they can be samples.
+        """
         outside = (each for optimizer in optimizers for each in parameters_of(optimizer) if id(each) not in self._ids)
         return any(each.grad is not None and each.requires_grad and isinstance(each, nn.Parameter) for each in outside)
 
@@ -130,7 +133,7 @@ class ModelVector:
         return target
 
     def write_buffers(self) -> None:
-        """Copy only the buffers into the model. A mixed and displaced variance of BatchNorm can be below 0."""
+        """Copy only the buffers into the model. Running variances get their absolute value, because an update can make them negative."""
         pairs = pairs_of(self.vector[self.message.num_params :], self.tensors()[len(self.parameters) :])
         for buffer, pair in zip(self._buffers, pairs, strict=True):
             if buffer.name == "running_var":

@@ -38,7 +38,7 @@ class OwnSteps(Participant):
         super().__init__(*parts)
         self.slots, self._report_seconds = slots, 0.0
         self._has_moved = False  # since the last report
-        self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
+        self._is_stale = False  # whether the model is stale because the loop skipped steps
 
     @property
     def _keeps_gradient(self) -> bool:
@@ -47,7 +47,10 @@ class OwnSteps(Participant):
 
     @property
     def _repeats_gradient(self) -> bool:
-        """Also with mixed gradients, because a graph can lack the edge to a neighbour in the round with the batch."""
+        """Whether the site reuses its last gradient in steps without a local batch.
+
+        This is also needed with gradient mixing, because the edge to a neighbour may be inactive in the round that has the batch.
+        """
         return super()._repeats_gradient or (self.slots is not None and self.count.plan.stride > 1)
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:

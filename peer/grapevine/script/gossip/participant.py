@@ -1,6 +1,7 @@
-"""A script in one phase of a gossip run: its position, and its requests to the daemon.
+"""Tracks a script's position in one phase of a gossip run, and sends its requests to the daemon.
 
-A late or resumed loop skips steps, with almost empty batches, until it has the position of the run."""
+A loop that joins late or resumes skips steps, using almost empty batches, until it catches up with the run.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +96,7 @@ class Participant(ABC):
 
     @property
     def is_current(self) -> bool:
-        """Whether the model is the mean after a training that has gone on meanwhile."""
+        """Whether the script holds the averaged model, and at least one loop was not skipping steps when it ended."""
         return self.has_mean and not self.mixed.averaged.is_premature
 
     # the loop
@@ -132,7 +133,7 @@ class Participant(ABC):
         return AllReduceResult(0.0, (1 << len(gradient.parameters)) - 1, False, "")
 
     def _repeat(self, gradient: GradientVector, own: Contribution) -> Contribution:
-        """Store the gradient of a batch, or load it again in a step without one."""
+        """Cache the gradient of a local batch, or reuse the cached one in a step without a batch."""
         if not self.count.is_following:
             self._last_gradients[gradient] = gradient.flat.clone(), own.present if own.weight else 0
             return own
@@ -157,11 +158,11 @@ class Participant(ABC):
     def leave_loop(self) -> None:
         self.is_stopped = False
         self.count.begin_loop()
-        if self.is_current:  # all scripts count on from the same step
+        if self.is_current:  # all scripts continue from the same step count
             self.count.steps = self.mixed.averaged.began
 
     def _settings(self, optimizer: Optimizer, own: Contribution) -> tuple[str, float]:
-        """Return the settings for the current step, with the common learning rate of the sites, and this rate."""
+        """Return the hyperparameters for the current step, adjusted to the sites' shared learning rate, and that rate."""
         groups, number = optimizer.param_groups, self.count.key[1]
         rate = max(self.mixed.rates[number : number + 1], default=0.0)
         if rate > rate_of(groups) or (rate and self.count.plan.stride > 1):
@@ -170,7 +171,7 @@ class Participant(ABC):
 
     @property
     def _repeats_gradient(self) -> bool:
-        """Whether a small site uses its last gradient again while it follows. That gives all sites the same weight."""
+        """Whether a small site reuses its last gradient in steps without a local batch, which weights all sites equally."""
         return self.count.plan.stride > 1 and not (self._request.weights_samples or self._gradients.is_opaque)
 
     @property
@@ -179,7 +180,7 @@ class Participant(ABC):
 
     @abstractmethod
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
-        """Replace a gradient by that for the step."""
+        """Replace the local gradient with the one that the optimizer should apply."""
 
     @abstractmethod
     def _between_steps(self) -> None: ...

@@ -44,7 +44,10 @@ def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingSt
 
 
 def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: bool = True) -> Tensor:
-    """Return the state of a script that exchanges gradients. Only its moments, which are equal at all sites, may leave a site."""
+    """Serialize the state of a script that exchanges gradients, with the optimizer moments separate from the site's private state.
+
+    The moments are equal at all sites, so they may be sent to other sites. The private state may not.
+    """
 
     def own() -> Any:
         state = gradients.state()
@@ -79,7 +82,7 @@ class Received:
 
 
 def _without_nan(tree: Any) -> Any:
-    """Return a tree of values. Raises StateError if one is NaN."""
+    """Return a nested container unchanged, or raise StateError if it contains NaN."""
     if isinstance(tree, dict | list | tuple):
         for each in tree.values() if isinstance(tree, dict) else tree:
             _without_nan(each)

@@ -1,4 +1,4 @@
-"""The script's part of the rules by which sites of any size train and end together (grapevine/protocols/gossip/scripts/lockstep.py)."""
+"""Keeps federated sites with different dataset sizes in lockstep. The protocol is in grapevine/protocols/gossip/scripts/lockstep.py."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from grapevine.script.step_gradients.site_hooks import SiteGradients
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
-#: A site skips at most this many times the steps that it has made, unless it has planned more.
+#: A site may skip at most this multiple of its completed steps, unless it planned more.
 SPARE_FACTOR: Final = 100
 #: A script may begin or cease to use an optimizer this many times inside a loop.
 MAX_CHANGES: Final = 2
@@ -96,7 +96,7 @@ class SiteRules:
         self._warn_once = cache(print_warning)
 
     def samples_of_step(self, *, is_following: bool) -> float:
-        """Return the number of samples that the other sites learn for this step. A step without a batch counts like the last one."""
+        """Return the sample count to report to the other sites for this step. A step without a batch repeats the last count."""
         if is_following:
             return self._samples
         samples = self._batches.samples_of_step()
@@ -146,7 +146,7 @@ class SiteRules:
             count.is_following = False
 
     def leave_out(self, site: Participant, optimizer: Optimizer) -> None:
-        """Handle a step after the end of another site. Raises ClusterError."""
+        """Skip a step because another site ended the training. Raises ClusterError if the loop appears to be infinite."""
         if site.count.add_step(trained_ids(optimizer)) and not site.count.is_following:
             self._num_left_out += 1
         self._batches.skip()

@@ -1,6 +1,8 @@
-"""Counts the global steps of all sites, which are those of the largest one.
+"""Counts the global steps of a federated run, which has one step for each batch of the largest site.
 
-A site with 1/k of its batches has the stride k. After each step of its script, it follows the global model for k - 1 steps."""
+A site with 1/k as many batches has stride k. After each step of its script, it "follows" for k - 1 global steps, in which it updates its
+model without a local batch.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ ROUNDING: Final = 1e-6
 
 
 class StepCount:
-    """The position of a script. All optimizers of a GAN together make one step.
+    """A script's position in global steps. Several optimizers in one iteration, such as a GAN's, count as one step.
 
     Attributes:
         steps: The global steps that it has made, followed or skipped.

@@ -1,4 +1,4 @@
-"""Finds out how many steps a script plans to make, from its framework or from its learning-rate schedule."""
+"""Infers a script's planned number of steps from its framework or its learning-rate schedule."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def planned_steps(optimizers: list[Optimizer], *, has_epochs: bool = False) -> i
         with suppress(Exception):  # the training is endless, or this is another version
             return max(int(OF_FRAMEWORKS[name](runner)), 0)
     schedulers = schedulers_of(optimizers)
-    # Otherwise they count epochs, or an earlier loop has used them.
+    # Any other scheduler counts epochs, or was used by an earlier loop.
     counting = {id(each.optimizer) for each in schedulers if each.last_epoch == 1}
     return max((_length(each, has_epochs) for each in schedulers if id(each.optimizer) in counting), default=0)
 

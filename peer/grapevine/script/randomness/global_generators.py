@@ -24,12 +24,12 @@ TAG_SHIFT: Final = 48
 
 
 def words_of(key: str, count: int = NUM_WORDS) -> list[int]:
-    """Return 32-bit numbers that reveal neither the key nor the numbers of another key."""
+    """Derive 32-bit words from a key. They reveal neither the key nor the words of another key."""
     return [*memoryview(hashlib.shake_256(key.encode()).digest(4 * count)).cast("I")]
 
 
 def fill(generator: torch.Generator, key: str) -> torch.Generator:
-    """Replace the whole state of a newly seeded CPU generator. `manual_seed` uses only 32 bits, so all its seeds can be tried."""
+    """Derive the full state of a newly seeded CPU generator from a key. `manual_seed` uses only 32 bits, which can be brute-forced."""
     with outside_transforms():
         state = generator.get_state()
         state.numpy()[FIRST_TWISTER_WORD.start :][: 8 * NUM_WORDS].view(numpy.uint64)[:] = words_of(key)
@@ -130,7 +130,7 @@ class GlobalGenerators:
                 each.seed(words_of(f"{key} numpy") if each is self.numpy else f"{key} random")
 
     def use_seed(self, seed: int, *, with_accelerators: bool = False) -> None:
-        """Give each unseeded generator the numbers of a public seed."""
+        """Seed each unseeded generator with a public seed."""
         if not self.is_torch_seeded:
             if with_accelerators:
                 torch.manual_seed(seed % 2**63)

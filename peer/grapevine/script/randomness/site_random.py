@@ -159,7 +159,7 @@ class SiteRandom:
     # constructors
 
     def _enter_constructor(self) -> None:
-        """Use the common seed until the constructor returns that has called `Module.__init__`. Only a profile function can see this."""
+        """Use the shared seed until the constructor that called `Module.__init__` returns. Only a profile hook can detect that return."""
         is_common = self._secret is None and not self._is_training
         if is_common or sys.getprofile() is not None or threading.current_thread() is not threading.main_thread():
             return
@@ -186,7 +186,7 @@ class SiteRandom:
     # the training
 
     def _train(self) -> None:
-        """Use new entropy. Once is not enough: Lightning restores the state of the setup after its first validation."""
+        """Reseed from fresh entropy for training. This repeats, because Lightning restores the setup's state after its first validation."""
         if not self._has_optimizer:
             return
         if not self._has_stepped or self._constructor is not None or self._generators.is_torch_repeatable:

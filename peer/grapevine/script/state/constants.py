@@ -33,14 +33,14 @@ NUM_SAMPLES: Final = 16
 TOLERANCE: Final = 0.02
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
-#: A tensor in a state, or the samples of a constant one.
+#: A tensor in a state, or the values sampled from a constant one.
 Saved: TypeAlias = Tensor | list[float]
 
 _checksums: Final = WeakTensorKeyDictionary()
 
 
 def is_large(tensor: Tensor) -> bool:
-    """Return whether a tensor has a checksum, and is large enough for it."""
+    """Return whether a tensor supports checksums and is large enough to need one."""
     return has_checksum(tensor) and tensor.nbytes >= MIN_BYTES
 
 
@@ -94,7 +94,7 @@ def save(tensor: Tensor) -> Saved:
 
 
 def check_constant(tensor: Tensor, samples: Sequence[float]) -> None:
-    """Raise StateError unless a tensor has the samples of another peer's constant one."""
+    """Raise StateError unless a constant tensor matches the values that another peer sampled from its copy."""
     own = _samples(tensor)
     if len(own) != len(samples) or math.dist(own, samples) > TOLERANCE * math.hypot(*samples):
         raise StateError(

@@ -1,4 +1,4 @@
-"""All searches among the objects of the process. docs/reference/limits.md lists their purposes.
+"""All heap scans, which find objects through the garbage collector. docs/reference/limits.md lists their purposes.
 
 An optimizer knows neither its modules nor its schedulers, so Grapevine asks the garbage collector. A search also finds objects that are
 unrelated to the training; scope.py decides which ones may be sent or overwritten."""

@@ -1,5 +1,4 @@
-"""Finds what belongs to the parameters of an optimizer: buffers, such as the running means of BatchNorm, and other versions of the
-model."""
+"""Finds the state associated with an optimizer's parameters: buffers such as BatchNorm statistics, and model copies such as an EMA."""
 
 from __future__ import annotations
 
@@ -71,8 +70,9 @@ class ModelBuffers:
 
 
 def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
-    """Return the weights that no optimizer trains, but that the script may change in each step: a mean of earlier weights, or a target
-    network. If they are much larger than the model, such as a pretrained network, the list has only the copies of the model.
+    """Return the weights that no optimizer trains but that the script may update in each step, such as an EMA or a target network.
+
+    If they are much larger than the trained model, as a pretrained network can be, only copies of the model are returned.
 
     Args:
         trained: The parameters of all optimizers.
@@ -124,8 +124,10 @@ def _roots(models: Iterable[nn.Module], order: dict[int, int]) -> list[nn.Module
 def _walk(
     module: nn.Module, order: dict[int, int], inherited: int | None, seen: set[int]
 ) -> Iterator[tuple[int | None, nn.Module]]:
-    """Yield each module with the number of the parameter to which its buffers belong. This is the first trained parameter in the module, or
-    in the next larger one that has any."""
+    """Yield each module with the index of the parameter to which its buffers are assigned.
+
+    That is the first trained parameter of the module, or of its nearest ancestor that has one.
+    """
     if id(module) in seen:
         return
     seen.add(id(module))
@@ -136,6 +138,6 @@ def _walk(
 
 
 def _saved_buffers(module: nn.Module) -> list[Buffer]:
-    """Return the buffers of this module, without its children, that `state_dict` contains."""
+    """Return a module's persistent buffers, excluding those of its children."""
     names = [name for name, tensor in own_buffers(module).items() if tensor is not None]
     return [Buffer(weakref.ref(module), name) for name in names if name not in non_persistent_buffers(module)]

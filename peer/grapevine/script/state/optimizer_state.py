@@ -20,7 +20,7 @@ OBJECT: Final = "__object__"
 
 
 class StateError(Exception):
-    """The state of a training can't be sent, or it does not fit the script."""
+    """The training state can't be serialized, or does not match the script."""
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
@@ -86,10 +86,10 @@ def restore_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
 
 
 def _load(value: Any, old: Any, parameter: Tensor, on_device: bool) -> Any:
-    """Return a value of an optimizer's state. If there is an old tensor, it gets the new content. Otherwise the result is a new tensor.
+    """Restore one value of an optimizer's state, in place if `old` is a matching tensor, and return it.
 
     Args:
-        on_device: Whether counts of steps are on the device of the parameter, as fused optimizers need them.
+        on_device: Whether step counters belong on the parameter's device, as fused optimizers require.
     """
     if isinstance(value, list):
         return [_load(item, None, parameter, on_device) for item in value]

@@ -27,7 +27,7 @@ PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
 
 class ReadObserver(Protocol):
     def see(self, name: str, value: Any, caller: FrameType) -> Any:
-        """Return what the script gets from the method `name`, whose own result is `value`."""
+        """Return the value that the script receives from the tensor method `name`, whose local result is `value`."""
 
 
 @contextmanager
@@ -58,7 +58,7 @@ def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
         return new
 
     def unseen(load: Method) -> Method:
-        """The reads of a dataset are many, and are never logged."""
+        """Wrap a loader method so that tensor reads inside it are not intercepted. Datasets make many, and they are never logged."""
 
         def new(iterator: Any) -> Any:
             nonlocal is_busy

@@ -1,4 +1,4 @@
-"""Identifies the place at which a script reads a tensor, in the same way on all peers and with all versions of Python.
+"""Identifies the call site of a tensor read, such as `item()`, consistently across peers and Python versions.
 
 A key is a checksum of the statement's text and of the names of the calling functions. It leaves out what differs between versions:
 
@@ -18,7 +18,7 @@ from typing import Final, Literal
 from zlib import crc32
 
 OPTIMIZER: Final = "torch.optim.optimizer"
-#: The reads of these modules decide nothing for the script.
+#: Reads in these modules do not affect the script's control flow.
 IGNORED: Final = ("grapevine.", OPTIMIZER, "torch._", "safetensors")
 #: A key contains the names of this many functions.
 NUM_CALLERS: Final = 8

@@ -26,14 +26,14 @@ from grapevine.system.torch_internals import version_of
 
 
 class Selection(NamedTuple):
-    """The outermost models of the training, and a test for which of their tensors belong to it."""
+    """The top-level models in the training scope, and a predicate for which of their tensors are in scope."""
 
     models: list[nn.Module]
     includes: Callable[[Tensor | None], bool]
 
 
 class _Baseline(NamedTuple):
-    """A tensor when it was first seen. Weights need the checksum, because a write to `.data` does not change the version."""
+    """A tensor's fingerprint when it was first seen. Weights need a checksum, because writes to `.data` bypass the version counter."""
 
     version: int | None
     dtype: torch.dtype
@@ -90,7 +90,10 @@ class JoinScope:
 
     @contextmanager
     def tracking_followers(self) -> Iterator[None]:
-        """Notice followers inside a `with` block. A peer that catches up needs them, because it updates them from stale weights."""
+        """Detect followers, such as an EMA, inside a `with` block.
+
+        A peer that catches up must receive them, because it updates its own from stale weights.
+        """
         self._record_modules(all_modules(), are_older=True)
         self.record_tensors()
         try:
@@ -206,7 +209,10 @@ class JoinScope:
         )
 
     def borrow(self, tensor: Tensor, value: Tensor, group: object) -> None:
-        """Overwrite a tensor of an untouched copy, which may be an EMA. It gets its values back if the block updates none of its group."""
+        """Provisionally overwrite a tensor of an untouched model copy, which may be an EMA.
+
+        The original values are restored if the block updates no tensor of its group.
+        """
         if not torch.equal(own := tensor.detach().to("cpu", copy=True), value):
             overwrite(tensor, value)
             self._baselines[tensor] = received = _baseline(tensor)
@@ -281,7 +287,7 @@ class JoinScope:
         source_ids = {*map(id, sources)}
         for module in modules:
             own = [each for each in module.parameters() if _is_dense(each)]
-            # All new normalization layers are equal, so only random or trained values show a copy.
+            # Newly initialized normalization layers are all equal, so only random or trained values identify a copy.
             if (
                 source_ids.isdisjoint(map(id, own))
                 and all((each.shape, self._baselines[each].checksum) in known for each in own)

@@ -1,4 +1,4 @@
-"""The settings of an optimizer, such as its learning rate. All peers must use the same ones for a step."""
+"""Synchronizes optimizer hyperparameters (settings), such as the learning rate. All peers must use the same ones for a step."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ INVALID: Final = (
 
 
 class StepSettings:
-    """The settings of one optimizer as JSON, and the settings of the cluster that replace them during a step."""
+    """Serializes an optimizer's hyperparameters to JSON, and overrides them with the cluster's during a step."""
 
     def __init__(self) -> None:
         self._values: list[Any] = []
         self._text, self._has_warned = "", False
-        self._has_tensors = False  # the content of a tensor can change while the tensor stays the same
+        self._has_tensors = False  # a tensor can change in place
         self._changes: list[
             tuple[Group, str, Any, Any]
         ] = []  # group, name, the script's own value, the value of the cluster
@@ -83,7 +83,7 @@ def rate_of(groups: list[Group]) -> float:
 
 
 def with_rate(groups: list[Group], rate: float) -> str:
-    """Return the settings in which the highest learning rate is this one, and the others keep their proportions."""
+    """Return the settings with all learning rates scaled so that the highest equals this rate."""
     own = rate_of(groups)
     return json.dumps([numbers(group) | {"lr": rate * rate_of([group]) / own if own else rate} for group in groups])
 
@@ -94,7 +94,7 @@ def numbers(group: Group) -> dict[str, Any]:
 
 
 def replace(group: Group, name: str, value: Any) -> Any:
-    """Change a setting and return its old value. If it is a tensor, its content changes. The tensor stays the same."""
+    """Change a setting, in place if it is a tensor, and return its old value."""
     old = group[name]
     if isinstance(old, Tensor):
         content = old.detach().clone()

@@ -1,4 +1,4 @@
-"""The state of a training, which a peer that joins late copies from another one."""
+"""Reads and restores the training state that a late joiner copies from another peer."""
 
 from __future__ import annotations
 
@@ -35,11 +35,13 @@ SPARE_STEPS: Final = 8
 def read_state(
     optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers, *, is_whole: bool = False
 ) -> TrainingState:
-    """Return the state of these optimizers and their models. The tensors are not copied, and constant ones are left out
-    (constants.py). Raises StateError.
+    """Return the state of these optimizers and their models. Tensors are not copied, and constant ones are omitted (constants.py).
 
     Args:
-        is_whole: Also return the other weights in this process (`untrained_weights`). Those passed to `grapevine.join` always count.
+        is_whole: Also include untrained weights, such as an EMA. With `grapevine.join`, those in its scope are always included.
+
+    Raises:
+        StateError: If the state can't be serialized.
     """
     everything = _all_parameters(optimizers)
     return {

@@ -1,7 +1,8 @@
-"""The small tensors in the variables of a script, such as its best loss or the sum of an epoch.
+"""Finds and restores the small tensors in a script's variables, such as its best loss or a running sum.
 
-A fast-forward may have computed them from zeros, so they are a part of the state. Both scripts are in the same step then, and so the way
-from a variable to a tensor identifies it."""
+A fast-forward may have computed them from zeros, so they are part of the transferred state. The sender and the receiver are at the same
+step, so the reference path from a variable to a tensor identifies that tensor.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +77,7 @@ def reachable_tensors(
 
 
 class Variables:
-    """Remembers the tensors at the beginning of a fast-forward. Those that it does not change stay, because they may be new options."""
+    """Restores the small tensors that a fast-forward created or changed. The others are kept, because they may hold new options."""
 
     def __init__(self) -> None:
         self._before = {id(each): (weakref.ref(each), _version(each)) for each in small_tensors().values()}

@@ -40,7 +40,7 @@ def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
 
 
 def names_in(state: Any, weights: Mapping[str, Tensor]) -> dict[str, int | None]:
-    """Return for each weight its number among the tensors of a state; None if the state lacks it."""
+    """Map each weight's name to its index among the tensors of a state, or to None if the state lacks it."""
     numbers = {(each.data_ptr(), each.shape): number for number, each in enumerate(_tensors(state))}
     return {
         name: numbers.get((each.data_ptr(), each.shape)) if is_plain(each) else None for name, each in weights.items()
@@ -55,12 +55,12 @@ def exported(trained: Iterable[Tensor], steps: int) -> dict[str, Any]:
 
 
 def plain_tensors(weights: Mapping[str, Tensor]) -> list[Tensor]:
-    """Return the weights that a file can contain, each one once."""
+    """Return the weights that can be serialized, without duplicates."""
     return [*{id(each): each for each in weights.values() if is_plain(each)}.values()]
 
 
 def weights_in(state: Any, names: Mapping[str, int | None]) -> dict[str, Tensor]:
-    """Return the tensors of a state by the result of `names_in`."""
+    """Return the weights in a state by name, given the mapping from `names_in`."""
     tensors = _tensors(state)
     return {name: tensors[number] for name, number in names.items() if number is not None}
 

@@ -50,7 +50,7 @@ class _Digits(Task):
 
 
 class DigitsMLP(_Digits):
-    """A perceptron 64-256-128-10 with ReLU, d = 50,826. Benchmarks use this task."""
+    """A 64-256-128-10 MLP with ReLU and 50,826 parameters. Benchmarks use this task."""
 
     name = "digits"
     defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"lr": 0.1, "batch_size": 16, "chunks": 8})
@@ -78,8 +78,7 @@ class DigitsCNN(_Digits):
 
 
 def _block(inputs: int, outputs: int) -> tuple[nn.Module, ...]:
-    """Return the layers of a block: a convolution with BatchNorm and ReLU, and a pooling that halves the height and the width of the
-    image."""
+    """Return the layers of a block: convolution, BatchNorm, ReLU, and pooling that halves the resolution."""
     return (
         nn.Conv2d(inputs, outputs, kernel_size=3, padding=1, bias=False),
         nn.BatchNorm2d(outputs),
