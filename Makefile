@@ -1,7 +1,7 @@
-# make run    eight peers train the digits on this machine while peer 0 is four times slower, and one machine alone beside them
+# make run    train the digits task on eight local peers, with peer 0 four times slower, and compare with a single machine
 # make test   ruff, mypy, import contracts, generated code, pytest
 # make test-fast   the same without the tests marked slow or processes
-# make test-docker   the image and the compose cluster on the Docker engine that answers
+# make test-docker   test the image and the compose cluster; needs a running Docker engine
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -26,7 +26,7 @@ types: $(VENV)/test-ready
 contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
-# bytecode is written whatever the environment says: else each of the many processes that tests start compiles all modules anew
+# Always cache bytecode. Otherwise every process that the tests start recompiles all modules.
 unit unit-fast test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
 unit: $(VENV)/test-ready
 	$(BIN)/pytest
@@ -38,88 +38,88 @@ unit-fast: $(VENV)/test-ready
 CLUSTERS := tests/launch
 TRACKERS := tests/script/test_trackers.py
 
-# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 20 minutes. Installs the frameworks.
+# Test training scripts of ten other frameworks, and edge cases of `grapevine run`: about 20 minutes. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file, and ONLY=WORD those with this word in their name
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
 	$(BIN)/pytest -n 3 -m scripts --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
 
-# `grapevine run` through ssh and under Slurm, in network namespaces: about 10 minutes. It needs root.
+# Test `grapevine run` through ssh and under Slurm, in network namespaces: about 10 minutes. It needs root.
 # ONLY=WORD runs only the tests with this word in their name
 test-clusters: $(VENV)/test-ready
 	$(BIN)/pytest -n 2 -m scripts $(CLUSTERS) -k '$(ONLY)'
 
-# --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
+# Test --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready
 	$(PIP) -c constraints.txt -e '.[dev,trackers]'
 	$(BIN)/pytest -n 2 -m scripts $(TRACKERS)
 
-# builds the image (minutes the first time) and starts clusters of containers
+# Build the image (minutes the first time) and test clusters of containers
 test-docker: $(VENV)/test-ready
 	$(BIN)/pytest -n 0 -m docker tests/docker
 
-# the daemon under random faults in virtual time, until a schedule fails; it prints the command that repeats the failure.
+# Simulate the daemon under random faults until a schedule fails, and print the command that reproduces the failure.
 # EXPLORE=--scripts simulates scripts with the default engine instead of tasks
 explore: $(VENV)/test-ready
 	$(BIN)/python -m tests.virtual --first $$(date +%s)000 $(EXPLORE)
 
-# real processes that are killed, restarted, paused and cut off for ten minutes, one every 15 s
+# Ten-minute soak test with real processes: every 15 s, a peer is killed, restarted, paused or disconnected.
 soak: $(VENV)/run-ready
 	$(BIN)/python bench/soak.py --faults kill restart pause cut
 
-# a script on four peers with such faults, and twice all of them are killed; then the same without faults. It needs root, and the Debian
+# Soak test of a script on four peers, which also kills all peers twice, then a run without faults. It needs root, and the Debian
 # packages iproute2 and prometheus
 soak-script: $(VENV)/run-ready
 	$(BIN)/python bench/soak_script.py
 
-# the generated wire code in peer/grapevine/wire, after a change of the schema in proto/
+# Regenerate the protobuf code in peer/grapevine/wire, after a change of the schema in proto/
 proto: $(VENV)/test-ready
 	PYTHON=$(BIN)/python sh proto/generate.sh
 
-# the site of the documentation, in build/docs; a broken link is an error
+# Build the documentation in build/docs; a broken link is an error
 docs: $(VENV)/docs-ready
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going docs build/docs
 	@echo build/docs/index.html
 
-# docs/reference/options.md, after a change of an option
+# Regenerate docs/reference/options.md, after a change of an option
 options: $(VENV)/run-ready
 	$(BIN)/python -m bench.pages.options_page
 
-# docs/reference/api.md, after a change of a public docstring or signature
+# Regenerate docs/reference/api.md, after a change of a public docstring or signature
 api: $(VENV)/run-ready
 	$(BIN)/python -m bench.pages.api_page
 
-# Grafana's dashboards in docker/grafana/provisioning, after a change of their source in docker/grafana/dashboards
+# Regenerate Grafana's dashboards in docker/grafana/provisioning, after a change of their source in docker/grafana/dashboards
 dashboards: $(VENV)/test-ready
 	PYTHONPATH=docker/grafana $(BIN)/python -m dashboards
 
-# unchanged scripts alone, with `grapevine run` and with torch DDP: the first tables of docs/reference/results.md; about an hour on a machine
-# that does nothing else. It needs the Debian package dataset-fashion-mnist
+# Benchmark unchanged scripts alone, with `grapevine run` and with torch DDP, for docs/reference/results.md. It takes about an hour on an
+# otherwise idle host. It needs the Debian package dataset-fashion-mnist
 bench-scripts: $(VENV)/scripts-ready
 	$(BIN)/python bench/scripts.py
 
-# the goals for speed and quality beside their baselines. GOALS has the options of bench/goals.py.
+# Measure the speed and quality goals against their baselines. GOALS passes options to bench/goals.py.
 # It needs root, and the Debian packages iproute2 and dataset-fashion-mnist
 bench-goals: $(VENV)/scripts-ready
 	$(BIN)/python bench/goals.py $(GOALS)
 
-# the race of docs/reference/results.md: one machine alone, torch DDP and Grapevine; about 10 minutes
+# Measure the time to a target loss for one machine, torch DDP and Grapevine (docs/reference/results.md); about 10 minutes
 race: $(VENV)/run-ready
 	$(BIN)/python bench/race.py
 
-# predicted by the simulator against measured: nine real runs
+# Compare the simulator's predictions with nine real runs.
 agreement: $(VENV)/run-ready
 	$(BIN)/python bench/agreement.py
 
-# chunks, closing and in-flight rule over all scenarios, in virtual time
+# Sweep --chunks, --closing and --in-flight over all straggler scenarios, in the simulator.
 study: $(VENV)/run-ready
 	$(BIN)/python bench/straggler_study.py
 
-# all algorithms, in virtual time: the table of docs/reference/results.md
+# Compare all algorithms in the simulator, for the table in docs/reference/results.md
 laboratory: $(VENV)/run-ready
 	$(BIN)/python bench/laboratory.py
 
-# relay against one machine alone, blocking all-reduce and D-PSGD, in virtual time; finished runs are kept, because it takes long.
+# Compare relay with one machine alone, blocking all-reduce and D-PSGD, in virtual time; finished runs are kept, because it takes long.
 # It needs the Debian package dataset-fashion-mnist, or the folder of its files: bench/relay.py --data FOLDER
 bench-relay: $(VENV)/run-ready
 	$(BIN)/python bench/relay.py
@@ -151,7 +151,7 @@ $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made
 clean:
 	rm -rf $(VENV) build .pytest_cache .mypy_cache .ruff_cache .import_linter_cache
 
-# the tests of tests/devices on the accelerator that torch finds, instead of the fake device; then the speed beside DDP
+# Run tests/devices on a real accelerator instead of the fake device, then compare the speed with DDP.
 .PHONY: test-gpu
 test-gpu: $(VENV)/test-ready
 	TEST_DEVICE=accelerator $(BIN)/pytest -n 0 -m "" tests/devices

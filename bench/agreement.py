@@ -2,10 +2,10 @@
 
     python bench/agreement.py [--chunk-seconds 0.03] [--lr 0.3] [--algorithm NAME]
 
-The table shows the seconds until training loss 0.1. `grapevine up` measures them on this machine, and `grapevine simulate` predicts them
+The table shows the seconds until training loss 0.1. `grapevine up` measures them on this host, and `grapevine simulate` predicts them
 with the same options and seed.
 
-The simulator needs the latency of a message on this machine. It is calculated from one more configuration: ring all-reduce with a barrier
+The simulator needs the latency of a message on this host. It is calculated from one more configuration: ring all-reduce with a barrier
 and without stragglers. There, a round consists of the computation and of messages that are sent one after the other: n / 2 control messages
 and 2 (n - 1) data messages. So the rest of the time, divided by the number of messages, is the latency.
 
@@ -41,18 +41,18 @@ CALIBRATION = ("ring-all-reduce", "barrier", "none")
 
 
 def options_of(common: dict[str, Any], algorithm: str, closing: str, straggler: str) -> dict[str, Any]:
-    """Return the options of a configuration. common: the options that all configurations have."""
+    """Return the options of one configuration, merged with the `common` options of all configurations."""
     weighting = "samples" if algorithm == "ring-all-reduce" else "peers"
     stragglers = (straggler,) if straggler != "none" else ()
     return {**common, "algorithm": algorithm, "weighting": weighting, "closing": closing, "straggler": stragglers}
 
 
 def seconds_per_message(run: dict[str, Any], common: dict[str, Any]) -> float:
-    """Return the latency of a message: the communication time of a round, divided by the number of messages that are sent one after the
-    other.
+    """Estimate the message latency from `run`, the report of the CALIBRATION configuration.
 
-    run: the report of the configuration CALIBRATION. In a ring of n peers, the control message of the last peer needs n / 2 steps to reach
-    all others, and the all-reduce has 2 (n - 1) steps."""
+    The latency is a round's communication time divided by its number of sequential messages. In a ring of n peers, the last peer's control
+    message needs n / 2 hops to reach all others, and the all-reduce has 2 (n - 1) steps.
+    """
     num_messages = 2 * (common["peers"] - 1) + common["peers"] // 2
     round_seconds = run["seconds_to_target"] / run["rounds"]
     return float(max((round_seconds - 8 * common["chunk_seconds"]) / num_messages, 1e-5))
@@ -62,7 +62,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chunk-seconds", type=float, default=0.03)
     parser.add_argument("--lr", type=float, default=0.3)
-    parser.add_argument("--algorithm", choices=sorted({name for name, *_ in CONFIGURATIONS}), help="only this one")
+    parser.add_argument(
+        "--algorithm", choices=sorted({name for name, *_ in CONFIGURATIONS}), help="run only this algorithm"
+    )
     a = parser.parse_args()
     common: dict[str, Any] = {"peers": 8, "chunk_seconds": a.chunk_seconds, "lr": a.lr, "target_loss": 0.1}
 

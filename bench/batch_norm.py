@@ -29,7 +29,12 @@ FOREIGN = {"IID": 1.0, "skewed": 1 / 6, "disjoint": 0.0}
 
 
 class Case(NamedTuple):
-    """ratio: the second site has a batch in one of so many steps. has_ramp: the learning rate rises linearly to `lr`."""
+    """The data, model and optimizer of one table row.
+
+    Attributes:
+        ratio: The second site contributes a batch once in this many steps.
+        has_ramp: Whether the learning rate rises linearly to `lr`.
+    """
 
     classes: str
     optimizer: str
@@ -74,7 +79,11 @@ def make_cnn(depth: int, width: int) -> nn.Module:
 
 
 class Run:
-    """A training at two sites. asked_at: the first step in which one of them has asked to freeze BatchNorm, or 0."""
+    """A simulated training run at two sites.
+
+    Attributes:
+        asked_at: The first step in which a site requested to freeze BatchNorm, or 0.
+    """
 
     def __init__(self, case: Case) -> None:
         self.case, self.steps, self.asked_at = case, 0, 0
@@ -85,7 +94,10 @@ class Run:
         self.shifts = [FeatureShift(self.layers) for _ in range(2)]
 
     def step(self, images: Tensor, labels: Tensor) -> None:
-        """Make a step with a batch for each site. As in the ring, both sums are divided by the average number of batches in a step."""
+        """Train one step, given a batch for each site.
+
+        Like `ring-all-reduce`, this divides the summed gradients and buffer updates by the mean number of batches per step.
+        """
         case, divisor = self.case, 1 + 1 / self.case.ratio
         self.steps += 1
         self.optimizer.param_groups[0]["lr"] = rate = case.lr * (self.steps / case.steps if case.has_ramp else 1)

@@ -1,9 +1,9 @@
 """Measure the all-reduce of large gradients: on an emulated accelerator, on the CPU, between hosts, and over gRPC alone.
 
     python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about nine minutes
-    python bench/devices.py --accelerator                   # a real model on all accelerators of this machine, beside DDP
+    python bench/devices.py --accelerator                   # a real model on all accelerators of this host, beside DDP
 
-All processes run on this machine, which should do nothing else. The links need root and the package iproute2.
+All processes run on this host, which should be otherwise idle. The links need root and the package iproute2.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from support import slow_links
 from support.results_page import insert
 from support.runs import Result, Run, execute
 
-#: (the case, the figure of Grapevine, the reference, how many times as fast as the reference)
+#: A table row: (case, Grapevine's result, baseline, speedup over the baseline).
 Rows = Iterator[tuple[str, str, str, float | None]]
 FAKE = "layers.py --device fake --parameters 1048000"
 
@@ -45,7 +45,7 @@ def overlap(machines: int) -> Rows:
     case = f"fake device, {machines} processes, each with forward 40 ms, backward 80 ms, and copies of 60 ms"
     yield case, milliseconds(found), f"alone {milliseconds(alone)}", alone["step"] / found["step"]
     stopwatch = f"stopwatch {alone['all'] / found['all']:.2f}"
-    yield "the same, the gain in the summary", f"{found['gain']:.1f}", stopwatch, None
+    yield "the same, speedup that Grapevine reports", f"{found['gain']:.1f}", stopwatch, None
 
 
 def against_ddp(case: str, run: Run) -> Rows:
@@ -77,8 +77,8 @@ def on_trusted_network(millions: int) -> Rows:
 def transport() -> Rows:
     found = measure(Run("", "vector_sum.py", "ddp", 2))
     for case, name, reference in (
-        ("a sum of 25M parameters over gRPC with TLS", "gloo", "gloo without TLS"),
-        ("the same", "bare", "grpcio alone, without the sum"),
+        ("all-reduce of 25M parameters over gRPC with TLS", "gloo", "gloo without TLS"),
+        ("the same", "bare", "grpcio alone, without the reduction"),
     ):
         yield case, milliseconds(found, "grpc"), f"{reference} {milliseconds(found, name)}", found[name] / found["grpc"]
 
@@ -99,7 +99,7 @@ CASES: dict[str, Callable[[], Rows]] = {
     "cpu-25m": partial(on_cpu, 25),
     "cpu-100m": partial(on_cpu, 100),
     "links": partial(on_links, 2, "--full-precision", "full precision"),
-    "links-8-bits": partial(on_links, 1, "", "8 bits"),
+    "links-8-bits": partial(on_links, 1, "", "int8"),
     "trusted-25m": partial(on_trusted_network, 25),
     "trusted-100m": partial(on_trusted_network, 100),
     "transport": transport,
@@ -112,7 +112,7 @@ def main() -> None:
     parser.add_argument("--accelerator", action="store_true")
     parser.add_argument("--insert", action="store_true", help="also write the table into the docs")
     given = parser.parse_args()
-    lines = [f"| a step, {time.strftime('%Y-%m-%d')} | Grapevine | reference | speedup |", "|---|--:|--:|--:|"]
+    lines = [f"| step time, {time.strftime('%Y-%m-%d')} | Grapevine | reference | speedup |", "|---|--:|--:|--:|"]
     print(*lines, sep="\n")
     for rows in [on_accelerators] if given.accelerator else [CASES[name] for name in given.only]:
         for case, own, reference, ratio in rows():

@@ -109,12 +109,15 @@ def replayed_reads(count: int) -> float:
 def main() -> None:
     random.seed(0)
     for peers in range(4), range(32):
-        steps = ("shared calls", calls, step_of_calls(peers)), ("shared batches", batches, step_of_batches(peers))
+        steps = (
+            ("the default engine", calls, step_of_calls(peers)),
+            ("loader sharding", batches, step_of_batches(peers)),
+        )
         for name, engine, messages in steps:
             duration = microseconds(partial(round_trip, engine, messages))
             print(f"a step of {name}, {len(peers)} peers: {duration:.0f} µs")
     for name, entry in (
-        ("a sharded call", entry_of(range(4))),
+        ("a sharded forward pass", entry_of(range(4))),
         ("reads", calls.LogEntry((20_000, 1, 3), "reads", gap=0.1)),
     ):
         data = calls.encode(entry)

@@ -2,7 +2,7 @@
 
     python bench/forwarding.py      # three minutes
 
-It needs root, and the Debian packages iproute2, iptables and dataset-fashion-mnist. The machine should do nothing else.
+It needs root, and the Debian packages iproute2, iptables and dataset-fashion-mnist. The host should be otherwise idle.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def main() -> None:
     reference = 0.0
     for name, has_firewalls in ("full mesh", False), ("one reachable host", True):
         if (result := execute(replace(COMPRESS, has_firewalls=has_firewalls), is_quick=False)) is None:
-            raise SystemExit(f"{name}: the run has failed")
+            raise SystemExit(f"{name}: the run failed")
         reference = reference or result["seconds"]
         figures = f"step {result['seconds']:.3f} s, whole command {result['whole']:.0f} s, loss {result['loss']:.4f}"
         print(f"{name}: {figures}, throughput {reference / result['seconds']:.2f} of the full mesh", flush=True)

@@ -5,7 +5,7 @@
     python bench/goals.py --only scripts --scripts FOLDER   # your own scripts: see own_scripts.py
     python bench/goals.py --repeats 0                       # only print the stored results
 
-It needs root, and the Debian packages iproute2 and dataset-fashion-mnist. The machine should do nothing else.
+It needs root, and the Debian packages iproute2 and dataset-fashion-mnist. The host should be otherwise idle.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def row(name: str, results: Results) -> str:
 def tables(cases: Mapping[str, Case], saved: Mapping[str, Result]) -> str:
     """Return the table of the goals and that of their runs, as Markdown."""
     goals = ["| case | goal | measured | met | date |", "|---|---|---|---|---|"]
-    rows = ["| case | runs | time | whole command | loss | where the time went |", "|---|--:|--:|--:|--:|---|"]
+    rows = ["| case | runs | time | whole command | loss | time breakdown |", "|---|--:|--:|--:|--:|---|"]
     for name, case in cases.items():
         results = [list(results_of(run, saved).values()) for run in case.runs]
         rows += [row(f"{name}, {run.name}", each) for run, each in zip(case.runs, results, strict=True) if each]
@@ -91,12 +91,10 @@ def download(model: str) -> None:
 def options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=[*CASES, "scripts"], default=[*CASES, "scripts"])
-    parser.add_argument(
-        "--rows", nargs="+", default=[""], metavar="WORD", help="only runs with such a word in the name"
-    )
+    parser.add_argument("--rows", nargs="+", default=[""], metavar="WORD", help="only runs whose name contains a WORD")
     parser.add_argument("--repeats", type=int, help="runs of each row; default: 3, and 10 of Grapevine in `steady`")
-    parser.add_argument("--again", action="store_true", help="forget the stored runs of the selected rows")
-    parser.add_argument("--scripts", type=Path, metavar="FOLDER", help="has a subfolder for each of your scripts")
+    parser.add_argument("--again", action="store_true", help="discard the stored runs of the selected rows")
+    parser.add_argument("--scripts", type=Path, metavar="FOLDER", help="folder with one subfolder per script")
     parser.add_argument("--two-threads", action="store_true", help="also run your scripts alone with two threads")
     parser.add_argument("--out", type=Path, default=HERE / "results" / "goals.json")
     parser.add_argument("--quick", action="store_true", help="test the benchmark with few steps; store nothing")
@@ -114,7 +112,7 @@ def main() -> None:
         stored = {each["subfolder"] for each in file.runs.values() if "subfolder" in each}
         names = {each.parent.name for each in given.scripts.glob("*/command")} if given.scripts else stored
         cases = {**CASES, "scripts": scripts_case(sorted(names))}
-        # The speed of a computer changes over minutes, so the rows take turns.
+        # The speed of a computer changes over minutes, so the repetitions of the rows are interleaved.
         wanted = sorted(selected(cases, given), key=lambda each: each[0])
         for old in {old for _, _, run in wanted if given.again for old in results_of(run, file.runs)}:
             del file.runs[old]
@@ -131,7 +129,7 @@ def main() -> None:
                 num_failed += 1
     print(tables({name: cases[name] for name in given.only}, file.runs))
     if num_failed:
-        raise SystemExit(f"{num_failed} runs have failed, and the tables lack them")
+        raise SystemExit(f"{num_failed} runs failed and are missing from the tables")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
 """Run unchanged training scripts with the gossip algorithms, and print each result beside its reference.
 
     python bench/gossip_scripts.py                            # execute the missing runs, then print the tables; about 20 minutes
-    python bench/gossip_scripts.py --only delays bytes        # only these parts: links, delays, bytes
+    python bench/gossip_scripts.py --only delays bytes        # only these tables: links, delays, bytes
     python bench/gossip_scripts.py --only links --rows alone matcha    # only the runs whose names contain one of these words
     python bench/gossip_scripts.py --table                    # only print the tables of the result file
-    python bench/gossip_scripts.py --insert                   # the same, and write them into docs/reference/results.md
+    python bench/gossip_scripts.py --insert                   # the same, and write them into the docs
 
-A run that has failed or whose options have changed counts as missing. This machine should do nothing else. The benchmark needs root and the
+A run that failed or whose options have changed counts as missing. This host should be otherwise idle. The benchmark needs root and the
 Debian packages iproute2, prometheus and dataset-fashion-mnist.
 
-A target loss counts as reached when the first machine's own model has it after a step, or else when the final mean model has it.
+A target loss counts as reached when peer 0's local model reaches it after a step, or else when the final averaged model does.
 """
 
 from __future__ import annotations
@@ -74,9 +74,9 @@ def over_slow_links(options: str) -> Run:
 
 
 def execute_with_prometheus(run: Run, is_quick: bool) -> Result | None:
-    """Run a script once while Prometheus scrapes all its machines. The result also has the bytes that a machine sends in a round."""
+    """Run a script once while Prometheus scrapes its peers, and add the bytes sent per peer and round to the result."""
     if not slow_links.is_possible():
-        print(f"{run.name}: left out, because a network namespace needs root and the package iproute2", flush=True)
+        print(f"{run.name}: skipped, because a network namespace needs root and the package iproute2", flush=True)
         return None
     keyring, targets = new_keyring(), [f"127.0.0.1:{METRICS_PORT + number}" for number in range(run.machines)]
     with (
@@ -106,7 +106,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def targets_of(part: Part) -> list[str]:
-    """Return the target losses of a part. They are the last arguments of its first script."""
+    """Return the target losses of a table. They are the last arguments of its first script."""
     return part.runs[0].script.partition("--target-loss ")[2].split()
 
 
@@ -129,7 +129,7 @@ def timed_head(part: Part) -> list[str]:
 
 
 def timed_row(part: Part, name: str, results: Sequence[Result], reference: Sequence[Result]) -> list[str]:
-    """Return the cells below `timed_head`. If the first and the last machine end with different losses, the row has both."""
+    """Return the cells below `timed_head`. If the first and the last peer end with different losses, the row has both."""
     if not results:
         return [name]
     step = statistics.median(one["seconds"] / one["steps"] for one in results)
@@ -148,7 +148,7 @@ def extrapolated(short: Result, alone: Result) -> Result:
 
 
 def links_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """The first run is that of one machine, and the second one that of DDP."""
+    """Return the table for slow links. The first run must be the single-machine baseline, and the second one DDP."""
     alone, ddp, *others = results
     complete = [alone, list(map(extrapolated, ddp, alone)), *others]
     rows = [timed_row(part, run.name, found, alone) for run, found in zip(part.runs, complete, strict=True)]
@@ -157,7 +157,7 @@ def links_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
 
 def delays_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """The runs are pairs: with a barrier, and without it."""
+    """Return the table for random delays. The runs come in pairs: with a barrier, then without."""
     rows = [timed_row(part, run.name, results[i], results[i - i % 2]) for i, run in enumerate(part.runs)]
     return table(timed_head(part), rows)
 
@@ -169,12 +169,12 @@ def bytes_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
         if (sent := median(found, "bytes")) is not None:
             ratio = f"{sent / reference:.2f}" if reference else "–"
             rows[-1] += [f"{sent / 1000:.0f} kB", ratio, f"{median(found, 'loss'):.4f}"]
-    return table([part.title, "a machine sends in a round", "ratio", "final loss"], rows)
+    return table([part.title, "sent per peer and round", "ratio", "final loss"], rows)
 
 
 PARTS = {
     "links": Part(
-        f"4 machines, {MBIT} Mbit/s, 25M parameters",
+        f"4 peers, {MBIT} Mbit/s, 25M parameters",
         [
             Run("one machine alone", LINKS, "alone"),
             Run("torch DDP, extrapolated from 2 steps", f"{LARGE} --steps 2 --warm-up 1", "ddp, slow links", 4),
@@ -202,7 +202,7 @@ PARTS = {
         execute=execute_briefly,
     ),
     "bytes": Part(
-        "4 machines, 100,000 parameters, seen in Prometheus",
+        "4 peers, 100,000 parameters, measured by Prometheus",
         [Run(name_of(options), BYTES, machines=4, options=options) for options in BYTES_OPTIONS],
         bytes_table,
         repeats=1,

@@ -11,7 +11,7 @@ Each command except --check prints all tables and writes a short one into docs/r
 of the mean model on the training set is 0.3. All options except the learning rate have their defaults.
 
 A row of the table is an algorithm with its options. The learning rate is chosen for each row and for each partition of the data. These runs
-have no slow machines, and a seed of their own. Starting from a first guess, the learning rate is doubled or halved as long as the time
+have no stragglers, and a separate seed. Starting from a first guess, the learning rate is doubled or halved as long as the time
 decreases. Of all rates whose time is within 10 % of the best time, the smallest one is used.
 
 The file OUT keeps the finished runs, so the benchmark continues after an interruption. It finishes one seed before the next.
@@ -78,7 +78,7 @@ Runs = Mapping[str, Mapping[str, Any]]
 
 
 def settings(row: str, partition: str, lr: float) -> dict[str, Any]:
-    """Return the options of a run, without the scenario, the seed and the limits. row: an algorithm with its options, a key of ROWS."""
+    """Return the options for `row`, a key of ROWS, without the scenario, the seed and the limits."""
     common = {"peers": PEERS, "chunks": CHUNKS, "chunk_seconds": BATCH_SECONDS / CHUNKS, "target_loss": TARGET}
     return {**common, **ROWS[row], **PARTITIONS[partition], "lr": lr, "eval_every": 0.5}
 
@@ -181,7 +181,7 @@ def cell_runs(runs: Runs, row: str, partition: str, scenario: str) -> list[Mappi
 
 
 def numbers(cell: Sequence[Mapping[str, Any]], name: str, default: float) -> list[float]:
-    """Return one value of each run. name: the name of the value. default: what to return for a run that has None there."""
+    """Return the field `name` of each run, with `default` in place of None."""
     return [default if run[name] is None else float(run[name]) for run in cell]
 
 

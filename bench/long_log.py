@@ -1,4 +1,4 @@
-"""Check that the log of shared calls scales: memory stays flat, checkpoints stay cheap, and a new peer joins.
+"""Check that the default engine's replicated log scales: memory stays flat, checkpoints stay cheap, and a new peer joins.
 
     python bench/long_log.py                  # a million steps with one entry each; about three minutes and 1 GB of disk space
     python bench/long_log.py --entries 5      # as many entries as a typical script has; five times the time and the space
@@ -150,7 +150,7 @@ async def run(folder: str, num_steps: int, num_entries: int) -> dict[str, bool]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=1_000_000)
-    parser.add_argument("--entries", type=int, choices=range(1, 11), default=1, help="per step")
+    parser.add_argument("--entries", type=int, choices=range(1, 11), default=1, help="log entries per step")
     options = parser.parse_args()
     if (num_steps := options.steps) < 2 * WINDOW * INTERVAL or num_steps % INTERVAL:
         parser.error(f"--steps must be a multiple of {INTERVAL}, and at least {2 * WINDOW * INTERVAL}")

@@ -1,10 +1,10 @@
-"""Measure the picture of the README: the loss over time on slow links, with a straggler and a killed machine.
+"""Measure the data for the README's plot: the loss over time on slow links, with a straggler and a killed peer.
 
     python bench/loss_over_time.py            # execute the runs that the result file lacks, then print the table; 13 minutes
     python bench/loss_over_time.py --insert   # also write the table and the picture into the docs
 
-DDP gets the best case of a restart: it begins at the moment of the kill, on the remaining machines, from the last checkpoint.
-It needs root, and the Debian packages iproute2 and dataset-fashion-mnist. The machine should do nothing else.
+DDP gets the best case of a restart: it begins at the moment of the kill, on the remaining peers, from the last checkpoint.
+It needs root, and the Debian packages iproute2 and dataset-fashion-mnist. The host should be otherwise idle.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def measure(run: Run) -> Result:
         with suppress(TimeoutExpired):
             for number, machine in enumerate(machines):
                 if machine.wait(began + MAX_SECONDS - time.monotonic()):
-                    raise SystemExit(f"{run.name} has failed:\n{(folder / f'{number}.err').read_text()[-2000:]}")
+                    raise SystemExit(f"{run.name} failed:\n{(folder / f'{number}.err').read_text()[-2000:]}")
             whole = round(time.monotonic() - began, 1)
         for machine in machines:
             kill(machine)
@@ -122,7 +122,7 @@ def draw(results: Mapping[str, Result], path: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--out", type=Path, default=HERE / "results" / "loss_over_time.json", help="a new file measures anew"
+        "--out", type=Path, default=HERE / "results" / "loss_over_time.json", help="use a new file to measure again"
     )
     parser.add_argument("--insert", action="store_true")
     given = parser.parse_args()

@@ -1,8 +1,8 @@
-"""Measure what `dpsgd` and `matcha` gain if neighbours also average their gradients (--mix-gradients).
+"""Measure how much `dpsgd` and `matcha` improve if neighbours also average their gradients (--mix-gradients).
 
     python bench/mixed_gradients.py                 # execute the missing runs, then print the tables; about 30 minutes
-    python bench/mixed_gradients.py --only delays   # only these parts: rates, delays, links, sites
-    python bench/mixed_gradients.py --insert        # only print the tables, and write them into docs/reference/results.md
+    python bench/mixed_gradients.py --only delays   # only these tables: rates, delays, links, sites
+    python bench/mixed_gradients.py --insert        # only print the tables, and write them into docs/contributing/studies.md
 
 It needs what gossip_scripts.py needs, except for Prometheus.
 """
@@ -69,13 +69,13 @@ PARTS = {
         repeats=1,
     ),
     "delays": Part(
-        "4 machines with random delays",
+        "4 peers with random delays",
         [
             ALONE,
             *(gossip(f"dpsgd{more}") for more in ("", OFF, BARRIER, BARRIER + OFF)),
             *(gossip(f"matcha{more}") for more in ("", " --mix-gradients")),
             gossip("ring-all-reduce"),
-            Run("the default method, 200 steps", EXACT, machines=4),
+            Run("the default engine, 200 steps", EXACT, machines=4),
         ],
         times_table,
         repeats=1,
@@ -90,7 +90,7 @@ PARTS = {
         repeats=1,
     ),
     "sites": Part(
-        "4 sites with different classes and random delays",
+        "4 non-IID sites with random delays",
         [
             *sites(
                 "AdamW",

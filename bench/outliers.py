@@ -1,6 +1,6 @@
 """Measures how much the models of two neighbours differ at most in runs without faulty peers.
 
-    python bench/outliers.py      # print a table; 4 minutes of processor time
+    python bench/outliers.py      # print a table; 4 minutes of CPU time
 
 A peer refuses the model of a neighbour if it differs from its own much more than usual (protocols/gossip/outliers.py). This benchmark
 shows how large the limit must be, so that no correct model is refused. The table shows the largest difference of each run, as a multiple of
@@ -39,7 +39,7 @@ RUNS: Mapping[str, Mapping[str, Any]] = {
 }
 #: The scenario of each column of the table.
 SCENARIOS = {
-    "equal machines": "",
+    "no straggler": "",
     "one 10x slower": 'straggler = ["0=10x"]',
     "one suspended for 4 s": 'straggler = ["0=pause:4s@2s"]',
     "two cut off for 4 s": "[[partition]]\npeers = [0, 1]\nat = 2\nuntil = 6",

@@ -1,19 +1,19 @@
-"""The race: measure how long the same training needs to a target loss on one machine, with torch DDP and with Grapevine.
+"""Measure the time to a target loss on one machine, with torch DDP and with Grapevine.
 
     python bench/race.py            # execute the runs that are missing in the result file, then print the tables; about 15 minutes
     python bench/race.py --table    # only print the tables of the result file
     python bench/race.py --insert   # the same, and write the first table into docs/reference/results.md
 
-All methods have the same task, initial parameters and optimizer (plain SGD). The machines are emulated: a batch is a sleep of 8 chunks with
-30 ms each. Either all machines share each batch, or each machine has a whole one. bench/support/baselines.py describes the baselines.
+All methods have the same task, initial parameters and optimizer (plain SGD). The devices are emulated: a batch is a sleep of 8 chunks with
+30 ms each. A batch is either sharded across the peers, or each peer has a full one. bench/support/baselines.py describes the baselines.
 
-Methods that share the batches make the same steps as one machine, so they use the learning rate that is best for one machine. The others
+Methods that shard the batches take the same steps as one machine, so they use the learning rate that is best for one machine. The others
 use the best one of GRID for each cell of the table. The learning rates are searched in virtual time, before the measurement. For the
 baselines, the search uses all seeds, and for Grapevine only the first one.
 
 The result file keeps the finished runs, so the race continues after an interruption. It finishes one seed before the next.
 
-`--methods` measures others, for instance `ddp` with whole batches, or `local-sgd`.
+`--methods` measures others, for instance `ddp` with a full batch per peer, or `local-sgd`.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from grapevine.system.exit_codes import Fatal
 
 HERE = Path(__file__).parent
 GRID = (0.1, 0.2, 0.3, 0.5, 0.7, 1.0)
-SCENARIOS = {"none": "equal machines", "one-4x": "one 4x slower", "one-10x": "one 10x slower"}
+SCENARIOS = {"none": "no straggler", "one-4x": "one 4x slower", "one-10x": "one 10x slower"}
 #: The name of each method in the tables.
 NAMES = {
     "alone": "one machine alone, PyTorch",
-    "ddp-shared": "torch DDP, shared batches",
-    "shared-batch": "Grapevine, shared batches (default)",
-    "ddp": "torch DDP, whole batches",
-    "whole-batches": "Grapevine, whole batches",
+    "ddp-shared": "torch DDP, sharded batches",
+    "shared-batch": "Grapevine, sharded batches (default)",
+    "ddp": "torch DDP, a full batch per peer",
+    "whole-batches": "Grapevine, a full batch per peer",
     "local-sgd": "local SGD",
     "ring-all-reduce": "Grapevine, `ring-all-reduce`",
     "dpsgd": "Grapevine, `dpsgd`",
@@ -75,7 +75,11 @@ MAX_VIRTUAL_SECONDS = 120.0
 class Entry:
     """One cell of the table.
 
-    method: a key of NAMES, for instance `ddp`. peers: the number of machines. scenario: which machines are slow, a key of SCENARIOS."""
+    Attributes:
+        method: A key of NAMES, for instance `ddp`.
+        peers: The number of peers.
+        scenario: A key of SCENARIOS, which selects the straggler.
+    """
 
     method: str
     peers: int
@@ -96,8 +100,7 @@ class Entry:
 
 
 def entries(methods: Iterable[str], peers: int) -> list[Entry]:
-    """Return all cells of the table for these methods. Each method is measured in each scenario, and also without the machine that is slow
-    in some scenarios."""
+    """Return the table cells for these methods: one per scenario, and one for the cluster without the straggler."""
     found = []
     for method in methods:
         if method == "alone":
@@ -163,7 +166,7 @@ def run(entry: Entry, lr: float, seed: int, a: argparse.Namespace) -> dict[str, 
 
 
 def race(saved: ResultFile, wanted: list[Entry], a: argparse.Namespace) -> None:
-    """Search the missing learning rates. Then execute all runs that are not in the result file yet. wanted: the cells of the table."""
+    """Tune the missing learning rates, then execute the missing runs of the `wanted` cells."""
     missing = [entry for entry in dict.fromkeys(e.tuned_as for e in wanted) if f"lr {entry.key}" not in saved.runs]
     with ProcessPoolExecutor(a.parallel, context()) as processes:
         for entry, found in zip(missing, processes.map(tune, missing, [a] * len(missing)), strict=True):
@@ -180,15 +183,18 @@ def race(saved: ResultFile, wanted: list[Entry], a: argparse.Namespace) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row of the table. cells: its cell for each scenario. If a scenario is missing, the table shows a dash there."""
+    """A row of the table.
+
+    Attributes:
+        cells: The cell for each scenario. A missing scenario is shown as a dash.
+    """
 
     name: str
     cells: dict[str, Entry]
 
 
 def rows(methods: Iterable[str], peers: int) -> Iterator[Row]:
-    """Yield the rows of the table. First comes a row for each method with all machines. Then comes a row for each method without the
-    machine that is slow in some scenarios."""
+    """Yield a row for each method with all peers, then a row for each method without the straggler."""
     methods = list(methods)
     for method in methods:
         alone = Entry(method, 1, "none")
@@ -196,7 +202,7 @@ def rows(methods: Iterable[str], peers: int) -> Iterator[Row]:
     for method in methods:
         if method != "alone":
             without = {s: Entry(method, peers - 1, "none") for s in SCENARIOS if s != "none"}
-            yield Row(f"{NAMES[method]}, without the slow machine", without)
+            yield Row(f"{NAMES[method]}, without the straggler", without)
 
 
 class Results:
@@ -222,11 +228,10 @@ class Results:
 
 
 def table(results: Results, peers: int) -> str:
-    """Return the first table as Markdown. Each cell has the median seconds to the target loss, and how many times as fast as one machine
-    alone this is. The best cells of a column are bold."""
+    """Return a Markdown table of the median time to the target loss and the speedup over one machine. The best cells are bold."""
     reference = results.seconds(Entry("alone", 1, "none"))
     measured = [method for method in NAMES if any(results.of(entry) for entry in entries([method], peers))]
-    lines = [f"| {peers} machines | " + " | ".join(SCENARIOS.values()) + " |", "|---|" + "--:|" * len(SCENARIOS)]
+    lines = [f"| {peers} peers | " + " | ".join(SCENARIOS.values()) + " |", "|---|" + "--:|" * len(SCENARIOS)]
     found = [
         (row.name, [results.seconds(row.cells[s]) if s in row.cells else None for s in SCENARIOS])
         for row in rows(measured, peers)
@@ -240,8 +245,12 @@ def table(results: Results, peers: int) -> str:
 
 
 def cell(seconds: float | None, reference: float | None, best: float) -> str:
-    """Return the text of a cell, for instance "21 s, 2.6x". reference: the seconds of one machine alone. best: the best time of the column.
-    The text is bold if the time is at most TIE times the best one."""
+    """Format a cell, for instance "21 s, 2.6x".
+
+    Args:
+        reference: The time of one machine alone.
+        best: The best time in the column. Times up to TIE times this are bold.
+    """
     if seconds is None:
         return "–"
     if math.isinf(seconds):
@@ -253,7 +262,7 @@ def cell(seconds: float | None, reference: float | None, best: float) -> str:
 def details(results: Results, peers: int) -> str:
     """Return the second table as Markdown. For each cell of the first one, it has the learning rate, the shortest and the longest time of
     all seeds, and the lowest accuracy."""
-    lines = ["| method | machines | scenario | learning rate | seconds | test accuracy |", "|---|--:|---|--:|--:|--:|"]
+    lines = ["| method | peers | scenario | learning rate | seconds | test accuracy |", "|---|--:|---|--:|--:|--:|"]
     for entry in entries(NAMES, peers):
         runs = results.of(entry)
         times = sorted(run["seconds_to_target"] for run in runs if run["seconds_to_target"] is not None)

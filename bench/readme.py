@@ -1,4 +1,4 @@
-"""Run the examples of the README as they stand there, each beside its reference. The machine should do nothing else.
+"""Run the examples of the README verbatim, each beside its baseline. The host should be otherwise idle.
 
     python bench/readme.py [--insert]
 

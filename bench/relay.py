@@ -45,9 +45,11 @@ from grapevine.training.task import build_model, load_task
 class Case:
     """A task on which the methods are compared.
 
-    rates: the learning rates that are tried with one machine.
-    targets: the target losses, from the highest to the lowest. A run ends when it has reached the last one, or after max_seconds.
-    every: how many seconds pass between two evaluations. The loss of a run is the mean of its last three evaluations."""
+    Attributes:
+        rates: The learning rates to try on one machine.
+        targets: The target losses, in descending order. A run ends at the last one, or after `max_seconds`.
+        every: Seconds between evaluations. The loss of a run is the mean of its last three evaluations.
+    """
 
     task: str
     rates: tuple[float, ...]
@@ -62,10 +64,9 @@ CASES: Mapping[str, Case] = {
 }
 #: All-reduce tries these multiples of the learning rate of one machine.
 SCALES = (1.0, 2.0, 4.0, 8.0)
-#: The numbers of equal machines.
+#: The numbers of equally fast peers.
 PEERS = (2, 4, 8)
-#: The fifth machine, which joins four equal ones. For each name in the table: how many times slower it is, and how many seconds its
-#: messages take.
+#: The slow peer that joins four equally fast ones: (slowdown factor, message latency in seconds), by table label.
 MORE: Mapping[str, tuple[float, float]] = {
     "one 4x slower": (4.0, 0.02),
     "one 10x slower": (10.0, 0.02),
@@ -84,8 +85,12 @@ decode = lru_cache(maxsize=256)(relay_message.decode)
 
 @dataclass
 class TargetTimes:
-    """Records after how many seconds a run reaches each target loss of its task. losses: the results of all evaluations. reached: the
-    seconds to each target that the run has reached."""
+    """Records when a run reaches each target loss.
+
+    Attributes:
+        losses: The results of all evaluations.
+        reached: The time to each target reached so far, in seconds.
+    """
 
     case: Case
     losses: list[float] = field(default_factory=list)
@@ -124,10 +129,10 @@ class Model:
 
 
 def blocking(name: str, peers: int, lr: float, seed: int) -> dict[str, float | None]:
-    """Train one machine alone, or several machines with blocking all-reduce. Return the time until the target losses are reached.
+    """Train the task `CASES[name]` alone or with blocking all-reduce, and return the time to its target losses.
 
-    Blocking all-reduce has the same result as one machine with `peers` times as large batches, so this function computes only these. name:
-    the name of the task, a key of CASES."""
+    Blocking all-reduce is equivalent to multiplying the batch size by `peers`, so only one model is trained.
+    """
     torch.set_num_threads(1)
     case = CASES[name]
     model, evaluator, times = Model(case, seed), Evaluator(load_task(case.task), seed, 2000), TargetTimes(case)
@@ -141,10 +146,13 @@ def blocking(name: str, peers: int, lr: float, seed: int) -> dict[str, float | N
 
 
 def grapevine(name: str, algorithm: str, peers: int, more: str, lr: float, seed: int) -> dict[str, float | None]:
-    """Train with Grapevine in the simulator, on equal machines. Return the time until the target losses are reached.
+    """Train with Grapevine in the simulator, and return the time to the target losses.
 
-    name: the name of the task, a key of CASES. peers: the number of equal machines. more: which other machine joins them, a key of MORE; ""
-    for none."""
+    Args:
+        name: The task, a key of CASES.
+        peers: The number of equally fast peers.
+        more: An additional slow peer, as a key of MORE, or "" for none.
+    """
     relay_message.decode = decode
     case, count = CASES[name], peers + bool(more)
     times = TargetTimes(case)
@@ -175,7 +183,11 @@ def key(run: Run) -> str:
 
 
 class Results:
-    """The finished runs of a task. lr: the best learning rate of one machine alone, by the median time over the finished seeds."""
+    """The finished runs of a task.
+
+    Attributes:
+        lr: The best single-machine learning rate, by the median time over the finished seeds.
+    """
 
     def __init__(self, saved: ResultFile, name: str) -> None:
         self._runs = saved.runs
@@ -218,7 +230,7 @@ def ratio(numerators: Sequence[float], denominators: Sequence[float]) -> str:
 
 def tables(saved: ResultFile) -> Iterable[str]:
     results = {name: Results(saved, name) for name in CASES}
-    yield "Speed-up over one machine alone, with its 95 % confidence interval:"
+    yield "Speedup over one machine alone, with its 95 % confidence interval:"
     yield ""
     yield "| task | equal peers | relay | all-reduce, best rate | dpsgd |"
     yield "|---" * 5 + "|"

@@ -27,7 +27,7 @@ INTERRUPTED = 77
 
 
 def run(words: list[str], folder: Path, *, pause: int = 0, resumes_at: int = 0) -> float:
-    """Run Python with these arguments, and return its seconds. pause: the script's variable PAUSE."""
+    """Run Python with the arguments `words`, and return the elapsed seconds. `pause` sets the environment variable PAUSE."""
     variables = os.environ | {"OMP_NUM_THREADS": "1", "PAUSE": str(pause)}
     began, output = time.monotonic(), ""
     with subprocess.Popen(
@@ -38,7 +38,7 @@ def run(words: list[str], folder: Path, *, pause: int = 0, resumes_at: int = 0) 
             if (found := re.search(r"this peer fast-forwarded to step (\d+)", line)) and int(found[1]) != resumes_at:
                 process.terminate()
     if resumes_at and f"this peer fast-forwarded to step {resumes_at} and" not in output:
-        raise SystemExit(f"the script has not resumed at step {resumes_at}; the machine may be too busy:\n{output}")
+        raise SystemExit(f"the script did not resume at step {resumes_at}; the machine may be too busy:\n{output}")
     if process.returncode != (INTERRUPTED if pause else 0):
         raise SystemExit(f"exit code {process.returncode}:\n{output}")
     return time.monotonic() - began

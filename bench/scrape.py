@@ -3,7 +3,7 @@
     python bench/scrape.py [--neighbors 8 64] [--repeats 200]
 
 In this time, the peer can't answer other peers. The peers train for 20 rounds in one process, without a real network. Their topology is a
-star, and the peer in the centre has the given number of neighbours. The table shows the median processor time of this peer for one request.
+star, and the peer in the centre has the given number of neighbours. The table shows the median CPU time of this peer for one request.
 """
 
 from __future__ import annotations
@@ -25,8 +25,7 @@ ACCEPT = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.
 
 
 async def trained(neighbors: int) -> Peer:
-    """Train with a star of peers. Return the peer in its centre, which then has statistics of all its neighbours. neighbors: their
-    number."""
+    """Train on a star topology with `neighbors` leaves. Return the central peer, which has statistics for all of them."""
     config = validated(
         {
             "peers": neighbors + 1,
@@ -52,7 +51,7 @@ async def trained(neighbors: int) -> Peer:
 
 
 def scrape_ms(peer: Peer, repeats: int) -> tuple[float, int]:
-    """Return how many milliseconds of processor time one request for the metrics takes (median), and how many lines the response has."""
+    """Return how many milliseconds of CPU time one request for the metrics takes (median), and how many lines the response has."""
     encode, _ = choose_encoder(ACCEPT)
     taken = []
     for _ in range(repeats):
@@ -67,7 +66,7 @@ def main() -> None:
     parser.add_argument("--neighbors", type=int, nargs="+", default=[8, 64])
     parser.add_argument("--repeats", type=int, default=200)
     args = parser.parse_args()
-    print("| neighbours | lines | ms of processor time |\n|---|---|---|")
+    print("| neighbours | lines | ms of CPU time |\n|---|---|---|")
     for neighbors in args.neighbors:
         milliseconds, lines = scrape_ms(run_loop(trained(neighbors)), args.repeats)
         print(f"| {neighbors} | {lines} | {milliseconds:.1f} |")

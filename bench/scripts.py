@@ -1,16 +1,16 @@
-"""Run unchanged training scripts alone, with `grapevine run` and with torch DDP, and print how much sooner they end.
+"""Run unchanged training scripts alone, with `grapevine run` and with torch DDP, and print the speedups.
 
     python bench/scripts.py                 # execute the runs that are missing in the result file, then print the tables; about an hour
     python bench/scripts.py --repeats 1     # the same with one run for each row
-    python bench/scripts.py --only loop     # only this part; several names are possible
+    python bench/scripts.py --only loop     # only this table; several names are possible
     python bench/scripts.py --table         # only print the tables of the result file
-    python bench/scripts.py --insert        # the same, and write them into docs/reference/results.md
+    python bench/scripts.py --insert        # the same, and write them into the docs
     python bench/scripts.py --quick         # a few steps once, to test the benchmark; writes no result file
 
-The scripts are in bench/workloads. All processes run on this machine, which should do nothing else. Each script measures its training
-without the first steps, in which the machines find each other. "with start" is the duration of the whole command.
+The scripts are in bench/workloads. All processes run on this host, which should be otherwise idle. Each script measures its training
+without the first steps, in which the peers connect ("steady state"). "whole command" includes startup and shutdown.
 
-A process of DDP gets the same part of each batch as the others. So all methods make as many steps, with batches of the same size.
+DDP shards each batch evenly across its ranks, so all methods run the same number of steps with the same global batch size.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
 
 def parts_of_speeds(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the part of the sum of all speeds that the machines reach together."""
+    """Return a table with the fraction of their total throughput that the peers achieve together."""
     head = "speedup over the fastest | fraction of the total throughput | the same with DDP, calculated"
     lines = [f"| {part.title} | {head} |", "|---|--:|--:|--:|"]
     for run, found in zip(part.runs, results, strict=True):
@@ -62,10 +62,11 @@ def parts_of_speeds(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
 
 def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the time that a pause costs. The runs are pairs: without a pause, and with it.
+    """Return a table with the time that a pause costs. The runs come in pairs: without a pause, then with it.
 
-    The share of the paused machine is the time that the others need to do its work."""
-    lines = [f"| {part.title} | without | with | lost | beyond its share | final loss |", "|---|--:|--:|--:|--:|--:|"]
+    The unavoidable cost is the time to make up for the paused peer's work.
+    """
+    lines = [f"| {part.title} | no pause | paused | time lost | avoidable | final loss |", "|---|--:|--:|--:|--:|--:|"]
     for i in range(0, len(part.runs), 2):
         without, paused = (median(found, "seconds") for found in results[i : i + 2])
         run, loss = part.runs[i + 1], median(results[i + 1], "loss")
@@ -81,9 +82,9 @@ def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
 
 def joins(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the time from the first call of a late machine's model to its first shard."""
+    """Return a table with the time from a late peer's first forward pass to its first shard."""
     lines = [
-        f"| {part.title} | training | it takes part after | final loss, first and late peer |",
+        f"| {part.title} | training | time to its first shard | final loss, first and late peer |",
         "|---|--:|--:|--:|",
     ]
     for run, found in zip(part.runs, results, strict=True):
@@ -100,7 +101,7 @@ def joins(part: Part, results: Sequence[Sequence[Result]]) -> str:
 LOADING = "loop.py --sample-ms 2 --load-ms 2 --steps 60"
 LONG = "loop.py --sample-ms 2 --steps 3300 --validation 2048"
 ONE_SLOW = f"{LOOP} --machine {{peer}} --slowness 1 1 1 10"
-#: The paused machine must return before the end, so this training takes longer.
+#: The paused peer must return before the end, so this training takes longer.
 PAUSED = "loop.py --sample-ms 2 --steps 300"
 SHORT = "loop.py --task recurrent --steps 500"
 FASHION = "loop.py --task fashion --batch 16 --steps 2000"

@@ -5,7 +5,7 @@
     python bench/sites.py --repeats 3 --insert        # three seeds for each row; write the table into docs/reference/results.md
     python bench/sites.py --table                     # execute nothing
 
-Each site is a command of its own on the loopback interface. This machine should do nothing else. The benchmark needs the Debian package
+Each site is a separate command on the loopback interface. This host should be otherwise idle. The benchmark needs the Debian package
 dataset-fashion-mnist, and installs Flower into the folder `build`.
 """
 
@@ -48,7 +48,14 @@ ONE_THREAD = Run("", "")
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """arguments: of the example. options: of `grapevine run`, if it is used. rounds, weight: as in `flower_port.client`; 0: no Flower."""
+    """One configuration in the table.
+
+    Attributes:
+        arguments: Arguments for the example script.
+        options: Options for `grapevine run`, or None to run without Grapevine.
+        rounds: FedAvg rounds per epoch, or 0 to run without Flower.
+        weight: A Python expression for a site's weight in FedAvg.
+    """
 
     name: str
     arguments: str = ""
@@ -81,7 +88,7 @@ class RunFailed(Exception):
 
 
 def while_running(processes: Sequence[subprocess.Popen[bytes]]) -> Iterator[int]:
-    """Yield a growing number ten times a second, until all processes have ended. Raises RunFailed."""
+    """Yield a counter ten times a second, until all processes have ended. Raises RunFailed."""
     for tick in range(int(10 * MAX_SECONDS)):
         if any(codes := [each.poll() for each in processes]):
             raise RunFailed(f"the exit codes are {codes}")
@@ -89,7 +96,7 @@ def while_running(processes: Sequence[subprocess.Popen[bytes]]) -> Iterator[int]
             return
         yield tick
         time.sleep(0.1)
-    raise RunFailed(f"it has not ended within {MAX_SECONDS:g} s")
+    raise RunFailed(f"it did not end within {MAX_SECONDS:g} s")
 
 
 def printed(folder: Path, count: int) -> Result:
@@ -105,7 +112,7 @@ def alone(row: Row, script: Sequence[str], folder: Path) -> Result:
 
 
 def bytes_sent(port: str, token: str) -> float:
-    """Return what a peer has sent so far, or 0 if it does not answer."""
+    """Return the number of bytes that a peer has sent so far, or 0 if it does not answer."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/metrics", headers={"Authorization": f"Bearer {token}"})
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with suppress(OSError, HTTPException), opener.open(request, timeout=5) as reply:
@@ -170,7 +177,7 @@ def measure(row: Row, seed: int) -> Result | None:
             return {**execute(row, script, Path(folder)), "whole": round(time.monotonic() - began, 1)}
         except RunFailed as error:
             errors = (each.read_text()[-1500:] for each in sorted(Path(folder).glob("*.err")))
-            print(f"{row.name} has failed: {error}", *errors, sep="\n", file=sys.stderr)
+            print(f"{row.name} failed: {error}", *errors, sep="\n", file=sys.stderr)
     return None
 
 
@@ -191,15 +198,15 @@ def cells(row: Row, saved: Mapping[str, Result]) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rows", nargs="+", default=[""], metavar="WORD", help="only rows with such a word")
+    parser.add_argument("--rows", nargs="+", default=[""], metavar="WORD", help="filter the rows by name")
     parser.add_argument("--repeats", type=int, default=1, help="number of seeds for each row")
-    parser.add_argument("--again", action="store_true", help="forget the stored runs of the selected rows")
+    parser.add_argument("--again", action="store_true", help="discard the stored runs of the selected rows")
     parser.add_argument("--table", action="store_true", help="execute nothing")
     parser.add_argument("--insert", action="store_true", help="write the table into the docs")
     parser.add_argument("--out", type=Path, default=HERE / "results" / "sites.json")
     given, num_failed = parser.parse_args(), 0
     if not (rows := [row for row in ROWS if any(word in row.name for word in given.rows)]):
-        parser.error("--rows: no row has such a word")
+        parser.error("--rows: no row name contains any of these words")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the processes of the current run are killed too
     file = ResultFile(given.out, {})
     for old in [key for key in file.runs for row in rows if given.again and key.startswith(row.key(""))]:
@@ -221,7 +228,7 @@ def main() -> None:
     if given.insert:
         insert("sites", text)
     if num_failed:
-        raise SystemExit(f"{num_failed} runs have failed, and the table lacks them")
+        raise SystemExit(f"{num_failed} runs failed and are missing from the table")
 
 
 if __name__ == "__main__":

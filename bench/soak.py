@@ -1,5 +1,4 @@
-"""Trains with real processes and causes faults. It then compares how many samples the processes have contributed with how many they could
-have computed.
+"""Inject faults into a cluster of real processes, and measure which fraction of the possible throughput remains.
 
     python bench/soak.py [--seconds 600] [--every 15] [--faults kill] [--peers 8] [--seed 0] [--algorithm dpsgd]
 
@@ -10,10 +9,10 @@ Every `--every` seconds, a fault occurs at a random peer:
     cut      all connections to the peer are closed, and new ones are refused for 1 to 10 seconds
 
 The measurement starts when all peers listen. A process can compute from the moment when it listens until its end, except during a pause.
-Its speed is that of the emulated device. The result is the share of these possible samples that are in the model. A second result also
+Its speed is that of the emulated device. The result is the fraction of these possible samples that are in the model. A second result also
 counts the time in which a process starts, imports PyTorch and loads its data, as if it could compute in this time too.
 
-The exit code is 1 if the first share is below `--goal`, if the mean model misses the target loss, or if a peer fails.
+The exit code is 1 if the first fraction is below `--goal`, if the mean model misses the target loss, or if a peer fails.
 """
 
 from __future__ import annotations
@@ -110,12 +109,14 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 class Machine:
-    """One emulated machine of the cluster. It has one process at a time, and starts a new one after a fault.
+    """One emulated host. It runs one peer process at a time, and restarts it after a fault.
 
-    samples: how many samples all its processes have contributed, without the one that still runs.
-    computing_seconds: how long these processes could compute.
-    running_seconds: the same, including the time in which the processes started.
-    begin: the time at which the measurement started."""
+    Attributes:
+        samples: Samples contributed by its processes that have ended.
+        computing_seconds: How long these processes were able to compute.
+        running_seconds: `computing_seconds` plus their startup time.
+        begin: When the measurement started.
+    """
 
     def __init__(self, slot: int, command: list[str], folder: Path, keyring: Keyring, proxy: Proxy) -> None:
         self.slot = slot
@@ -238,7 +239,7 @@ async def cluster(given: argparse.Namespace, config: Config, folder: Path) -> As
 
 
 async def inject(machine: Machine, fault: str, rng: random.Random) -> None:
-    """Cause a fault at a peer, and wait until the fault is over. fault: one of FAULTS."""
+    """Inject one of FAULTS at a peer, and wait until the fault is over."""
     seconds = rng.uniform(1.0, 10.0)
     if fault == "pause":
         await machine.pause(seconds)
@@ -250,7 +251,7 @@ async def inject(machine: Machine, fault: str, rng: random.Random) -> None:
 
 
 async def soak(given: argparse.Namespace, config: Config, folder: Path) -> tuple[list[Machine], Counter[str]]:
-    """Train for the given time, and cause faults. Return the machines, and how often each fault has occurred."""
+    """Train for the given time, and inject faults. Return the hosts, and how often each fault has occurred."""
     rng, counts, current = random.Random(given.seed), Counter[str](), dict[int, asyncio.Task[None]]()
     async with cluster(given, config, folder) as machines:
         until = time.monotonic() + given.seconds
@@ -289,7 +290,7 @@ def main() -> int:
     parser.add_argument("--algorithm", default="dpsgd")
     parser.add_argument("--chunk-seconds", type=float, default=0.1)
     parser.add_argument("--target-loss", type=float, default=0.1)
-    parser.add_argument("--goal", type=float, default=0.95, help="smallest accepted share of the possible samples")
+    parser.add_argument("--goal", type=float, default=0.95, help="minimum fraction of the possible samples")
     given = parser.parse_args()
     config = validated(
         {
@@ -310,7 +311,7 @@ def main() -> int:
     with_start = speed * sum(machine.running_seconds for machine in machines)
     print(f"\n{given.peers} peers, {given.algorithm}, {given.seconds:g} s, faults: {dict(counts)}")
     print(f"samples in updates                          {samples:10,}")
-    print(f"share of the possible samples               {samples / possible:10.1%}  (goal: {given.goal:.0%})")
+    print(f"fraction of the possible samples            {samples / possible:10.1%}  (goal: {given.goal:.0%})")
     print(f"the same, with the start of the processes   {samples / with_start:10.1%}")
     print(f"loss of the mean model                      {loss:10.4f}  (target: {given.target_loss:g})")
     for failure in failures:

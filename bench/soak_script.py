@@ -1,12 +1,12 @@
-"""Trains a script on four machines with a fault every 15 s, and twice kills all of them. It compares the result with that of `python`.
+"""Train a script on four hosts with a fault every 15 s, kill all peers twice, and compare the result with plain `python`.
 
     python bench/soak_script.py [--steps 1500] [--every 15] [--seed 0] [--only-faults]
 
-A fault kills a machine, which restarts at once, or pauses it or drops its packets for 1 to 10 s. Each machine is a network namespace with
-a folder of its own, and always gets the same command. A real Prometheus evaluates the alerts. The run takes about ten minutes, and the one
-without faults eight. This needs root, and the Debian packages iproute2 and prometheus.
+A fault kills a peer, which restarts at once, or pauses it or drops its packets for 1 to 10 s. Each host is a network namespace with its own
+folder, and always runs the same command. A real Prometheus evaluates the alerts. The run takes about ten minutes, and the one without
+faults eight. This needs root, and the Debian packages iproute2 and prometheus.
 
-The exit code is 1 if a machine fails or has another result, or if an alert fires after the end.
+The exit code is 1 if a peer fails or gets a different result, or if an alert fires after the end.
 """
 
 from __future__ import annotations
@@ -39,12 +39,20 @@ SCRIPT: Final = str(HERE / "workloads" / "steady.py")
 NUM_MACHINES, STEP_SECONDS, METRICS_PORT = 4, 0.8, 9100
 #: The largest difference of a weight or a loss that counts as rounding.
 TOLERANCE: Final = 1e-4
-#: Alerts need so many seconds after the end until they fire.
+#: Alerts need this many seconds after the end until they fire.
 AFTER_SECONDS: Final = 80.0
 
 
 class Machine:
-    """host: the words that run a command on it. command: that of all machines. busy_until: when its fault ends."""
+    """An emulated host that runs one peer.
+
+    Args:
+        host: The command prefix that enters its network namespace.
+        command: The training command, which is the same on all hosts.
+
+    Attributes:
+        busy_until: When its current fault ends.
+    """
 
     def __init__(self, host: Sequence[str], command: Sequence[str], folder: Path) -> None:
         self.folder, self.busy_until = folder, 0.0
@@ -71,7 +79,7 @@ class Machine:
         self.process.wait()
 
     def _route(self, verb: str) -> None:
-        """Its own packets vanish without an error, as behind a broken cable."""
+        """Add or delete bogus ARP entries that silently drop this host's outgoing packets."""
         for number in range(NUM_MACHINES):
             neighbor = [slow_links.address(number), "dev", slow_links.INTERFACE]
             nowhere = ["lladdr", "02:00:00:00:00:99"] if verb == "replace" else []
@@ -104,7 +112,7 @@ def names(series: Sequence[dict[str, Any]]) -> list[str]:
 def train(
     hosts: Sequence[Sequence[str]], folder: Path, steps: int, every: float, seed: int
 ) -> tuple[float, list[Machine]]:
-    """Return the seconds until all machines have ended, and the machines. every: the seconds between two faults; 0: there are none."""
+    """Train with a fault every `every` seconds (0 disables faults). Return the elapsed seconds and the hosts."""
     command = [sys.executable, "-m", "grapevine", "run", "--join", f"{slow_links.address(0)}:7000", "--full-precision"]
     command += ["--checkpoint", "saved", "--metrics-port", str(METRICS_PORT), SCRIPT, str(steps), str(STEP_SECONDS)]
     chance, counts, began = random.Random(seed), Counter[str](), time.monotonic()
@@ -133,7 +141,7 @@ def train(
                     machine.send(signal.SIGKILL)
             for machine in victims:
                 if machine.process.poll() not in (None, -signal.SIGKILL):
-                    raise SystemExit(f"machine {machine.folder.name} has failed:\n{machine.output[-2000:]}")
+                    raise SystemExit(f"peer {machine.folder.name} failed:\n{machine.output[-2000:]}")
                 machine.suffer(fault.removesuffix(" all"), chance.uniform(1, min(10, every - 1)))
             counts[fault] += 1
             print(f"{seconds:4.0f} s  step {step:5}  {fault}", *(each.folder.name for each in victims), flush=True)
@@ -142,9 +150,9 @@ def train(
 
 
 def difference(machine: Machine, expected: dict[str, torch.Tensor]) -> float:
-    """Return the largest difference of a weight or a loss; infinite if the machine has failed."""
+    """Return the largest difference of a weight or a loss; infinite if the peer failed."""
     if machine.process.returncode or not (machine.folder / "result.pt").exists():
-        print(f"machine {machine.folder.name} has exit code {machine.process.returncode}:\n{machine.output[-2000:]}")
+        print(f"peer {machine.folder.name} has exit code {machine.process.returncode}:\n{machine.output[-2000:]}")
         return torch.inf
     result = torch.load(machine.folder / "result.pt")
     return max(float((result[name] - value).abs().nan_to_num(torch.inf).max()) for name, value in expected.items())
@@ -155,8 +163,8 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=1500)
     parser.add_argument("--every", type=float, default=15.0, help="seconds between two faults")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--only-faults", action="store_true", help="leave out the run without faults")
-    parser.add_argument("--keep", type=Path, help="a new folder for the output and the files of the machines")
+    parser.add_argument("--only-faults", action="store_true", help="skip the run without faults")
+    parser.add_argument("--keep", type=Path, help="a new folder for the output and the files of the peers")
     given, keyring = parser.parse_args(), new_keyring()
     os.environ |= {VARIABLE: keyring.secrets[0], "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as name, slow_links.hosts(NUM_MACHINES + 1, 1000) as (*hosts, watcher):

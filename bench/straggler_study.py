@@ -1,13 +1,13 @@
-"""Searches the best options for runs with slow machines: the number of chunks, the rule for the end of a round (`--closing`) and what
+"""Searches the best options for runs with stragglers: the number of chunks, the rule for the end of a round (`--closing`) and what
 happens to an unfinished chunk (`--in-flight`).
 
     python bench/straggler_study.py [--seeds 3] [--processes 2] [--out bench/results/straggler_study.json]
 
-A chunk is a part of a batch. 8 peers train the digits MLP with D-PSGD on a ring, in the simulator. The learning rate is 0.3. A batch has 16
+A chunk is a micro-batch. 8 peers train the digits MLP with D-PSGD on a ring, in the simulator. The learning rate is 0.3. A batch has 16
 samples and takes 80 ms, independently of its number of chunks. The table shows the virtual seconds to training loss 0.1, and the test
 accuracy at this point.
 
-The file OUT keeps the finished runs, so the study continues after an interruption. The results do not depend on the speed of the machine.
+The file OUT keeps the finished runs, so the study continues after an interruption. The results do not depend on the speed of the host.
 """
 
 from __future__ import annotations
@@ -83,8 +83,7 @@ def measure(a: argparse.Namespace) -> dict[str, dict[str, Any]]:
 
 
 def medians(runs: dict[str, dict[str, Any]], seeds: int, name: str) -> dict[tuple[Choice, str], float]:
-    """Return the median of one value over the seeds, for each combination of options and each scenario. name: the name of the value. A run
-    that missed the target loss counts as infinite."""
+    """Return the median of the field `name` over the seeds, by options and scenario. A run that missed the target counts as infinite."""
     found = {}
     for choice in choices():
         for scenario in SCENARIOS:
@@ -95,11 +94,11 @@ def medians(runs: dict[str, dict[str, Any]], seeds: int, name: str) -> dict[tupl
 
 def table(runs: dict[str, dict[str, Any]], seeds: int) -> str:
     """Return a Markdown table. For each combination of options, it has the median seconds to the target loss in each scenario, the mean
-    speed-up over the reference, and how much accuracy is lost in the worst scenario."""
+    speedup over the reference, and how much accuracy is lost in the worst scenario."""
     seconds, accuracy = medians(runs, seeds, "seconds_to_target"), medians(runs, seeds, "test_accuracy")
     reference = choices()[0]
     lines = [
-        "| choice | " + " | ".join(SCENARIOS) + " | mean speed-up | accuracy |",
+        "| choice | " + " | ".join(SCENARIOS) + " | mean speedup | accuracy |",
         "|---|" + "---|" * (len(SCENARIOS) + 2),
     ]
     rows = []

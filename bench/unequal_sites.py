@@ -3,7 +3,7 @@
     python bench/unequal_sites.py --insert          # three seeds, into docs/reference/results.md; about ten minutes
     python bench/unequal_sites.py --seeds 1 --ratios 1:10 --options="--algorithm dpsgd" --arguments="--optimizer sgd"
 
-Each site is a command of its own. The benchmark needs the Debian package dataset-fashion-mnist.
+Each site is a separate command. The benchmark needs the Debian package dataset-fashion-mnist.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ def measure(ratios: list[str], data: str, given: argparse.Namespace) -> list[str
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ratios", nargs="+", default=["1:25", "1:4:10", "1:2:5:25"], help="of the sizes of the sites")
+    parser.add_argument("--ratios", nargs="+", default=["1:25", "1:4:10", "1:2:5:25"], help="size ratios of the sites")
     parser.add_argument("--data", nargs="+", default=["iid", "disjoint"], choices=("iid", "disjoint"))
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--options", default="", help="of `grapevine run`")
-    parser.add_argument("--arguments", default="", help="of the script")
+    parser.add_argument("--options", default="", help="options for `grapevine run`")
+    parser.add_argument("--arguments", default="", help="arguments for the script")
     parser.add_argument("--insert", action="store_true", help="write the table into the docs")
     given, rows = parser.parse_args(), []
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the processes of the current run are killed too

@@ -23,7 +23,7 @@ SLOW_LINK = Path(__file__).parent / "scenarios" / "20mbit.toml"
 
 
 def train(settings: dict[str, Any], algorithm: str, wire: str, seed: int) -> dict[str, Any]:
-    """Simulate one run until it reaches the target loss. Return its results. wire: the format of the vectors, a value of --wire-dtype."""
+    """Simulate one run to the target loss with `wire` as --wire-dtype, and return its results."""
     options = {**settings, "algorithm": algorithm, "wire_dtype": wire, "seed": seed, "scenario": str(SLOW_LINK)}
     report = simulate(validated(options))
     names = ("seconds_to_target", "rounds", "test_accuracy", "worst_peer_test_accuracy", "consensus_distance")
@@ -37,7 +37,7 @@ def train(settings: dict[str, Any], algorithm: str, wire: str, seed: int) -> dic
 
 
 def median(runs: list[dict[str, Any]], name: str) -> float:
-    """Return the median of one value over several runs. name: the name of the value. Return NaN if a run did not reach the target loss."""
+    """Return the median of the field `name` over the runs, or NaN if a run missed the target loss."""
     values = [run[name] for run in runs]
     return float("nan") if None in values else float(statistics.median(values))
 

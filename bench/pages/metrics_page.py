@@ -53,7 +53,7 @@ def main() -> None:
 
 
 def report_page() -> str:
-    """Return the text of docs/reference/report.md with the present list of a peer's fields."""
+    """Return the text of docs/reference/report.md with the current list of a peer's fields."""
     head, _, rest = (FOLDER / "report.md").read_text().partition(BEGIN)
     shown = [figure for figure in fields(PeerSummary) if figure.metadata["report"]]
     lines = "\n".join(f"- `{figure.name}`: {figure.metadata['meaning']}" for figure in shown)

@@ -1,1 +1,1 @@
-"""What the benchmarks have in common: baselines, hosts with slow links, the start of scripts, and the files of results."""
+"""Shared benchmark code: baselines, emulated slow links, script launchers and result files."""

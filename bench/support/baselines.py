@@ -4,8 +4,8 @@
     --target-loss T --out FILE
 
     alone      one process and one model; no communication
-    ddp        DistributedDataParallel: an all-reduce averages the gradients in every step. Each process has a whole batch
-    ddp-shared the same, but each process has an equal part of the batch: its chunks, divided by the number of processes and rounded down
+    ddp        DistributedDataParallel: an all-reduce averages the gradients in every step. Each process has a full batch
+    ddp-shared the same, but each process has an equal shard of the batch: its chunks, divided by the number of processes and rounded down
     local-sgd  H separate steps, then an all-reduce averages the parameters (Stich 2018, arXiv 1805.09767)
 
 Each process is called a rank. The ranks have the same task, initial parameters, data order, batch size and optimizer (plain SGD) as the
@@ -53,9 +53,11 @@ KINDS = ("alone", "ddp", "ddp-shared", "local-sgd")
 
 
 class Device:
-    """Emulates a slower device: it makes each step of a baseline take as long as a round of Grapevine takes on this device.
+    """Emulates a slower device, on which a baseline step takes as long as a Grapevine round.
 
-    tail: how many seconds the rest of a step takes after the sleep."""
+    Attributes:
+        tail: Seconds that the rest of a step takes after the sleep.
+    """
 
     def __init__(self, slow: Slowness, config: Config, tail: float) -> None:
         self._slow = slow
@@ -64,9 +66,13 @@ class Device:
         self._started = 0
 
     def step(self, number: int, begun: float, origin: float) -> None:
-        """Sleep until it is time for the last part of a step, so that the whole step takes as long as on the emulated device.
+        """Sleep so that the step, including its `tail`, takes as long as on the emulated device.
 
-        number: the number of the step. begun: when it began. origin: when the run began."""
+        Args:
+            number: The step number.
+            begun: When the step began.
+            origin: When the run began.
+        """
         end = begun - origin
         for _ in range(self._config.chunks):
             seconds = self._slow.chunk_seconds(self._config.chunk_seconds, number, self._started)
@@ -75,8 +81,7 @@ class Device:
 
 
 class Batches:
-    """Returns the batches of one rank (process). They have the same samples in the same order as those of Grapevine's peer with the same
-    number."""
+    """The batches of one rank, with the same samples in the same order as on the corresponding Grapevine peer."""
 
     def __init__(self, config: Config, rank: int) -> None:
         self.task = load_task(config.task)
@@ -111,10 +116,12 @@ class Batches:
 
 
 class EvaluationThread(threading.Thread):
-    """A thread that evaluates the mean of all models every 0.25 s. When its loss reaches the target, the thread writes the result to the
-    file `out` and ends.
+    """Evaluates the averaged model every 0.25 s. At the target loss, it writes the result to the file `out` and ends.
 
-    models [n, d]: the models of all ranks (processes). steps [n]: how many steps each of them has made. Both are in shared memory."""
+    Args:
+        models: The parameters of all ranks, with shape [n, d], in shared memory.
+        steps: The step count of each rank, with shape [n], in shared memory.
+    """
 
     def __init__(self, config: Config, models: Tensor, steps: Tensor, origin: float, out: Path) -> None:
         super().__init__(daemon=True)
@@ -137,7 +144,12 @@ class EvaluationThread(threading.Thread):
 def work(
     rank: int, kind: str, local_steps: int, config: Config, port: int, models: Tensor, steps: Tensor, out: str
 ) -> None:
-    """Train as one rank (process), until the parent process kills this process. kind: one of KINDS. out: the file for the result."""
+    """Train as one rank until the parent process kills it.
+
+    Args:
+        kind: One of KINDS.
+        out: The result file.
+    """
     torch.set_num_threads(1)
     together = kind != "alone"
     if together:
@@ -172,11 +184,13 @@ def work(
 
 
 def simulate_baseline(config: Config, local_steps: int, limit: float) -> float:
-    """Train several equal machines in virtual time, with DDP or local SGD. Return how many virtual seconds they need to reach the target
-    loss, or infinity if they need more than `limit`.
+    """Simulate DDP or local SGD on equally fast ranks, and evaluate the loss at every second step.
 
-    local_steps: how many steps a machine makes before the parameters are averaged. 1 stands for DDP: with plain SGD, the result is the same
-    except for rounding errors. The loss is evaluated at every second step.
+    Args:
+        local_steps: Steps between parameter averages. With plain SGD, 1 is equivalent to DDP up to rounding errors.
+
+    Returns:
+        The virtual seconds to the target loss, or infinity if they exceed `limit`.
     """
     torch.set_num_threads(1)
     task = load_task(config.task)
@@ -201,7 +215,7 @@ def simulate_baseline(config: Config, local_steps: int, limit: float) -> float:
 
 
 def part_of(config: Config) -> Config:
-    """Return the config of a process that computes an equal part of each batch."""
+    """Return the config of a process that computes an equal shard of each batch."""
     chunks = max(config.chunks // config.peers, 1)
     return config.model_copy(update={"chunks": chunks, "batch_size": chunks * config.chunk_samples})
 
@@ -232,7 +246,7 @@ def arguments(parser: argparse.ArgumentParser, max_seconds: float) -> tuple[argp
 
 
 def baseline_config(values: Mapping[str, object]) -> Config:
-    """Return a config for Grapevine's functions. The algorithm determines only how the data are divided: each machine has a part."""
+    """Return a config for Grapevine's functions. The algorithm determines only how the data are partitioned: one shard per rank."""
     return validated({**values, "algorithm": "ring-all-reduce"})
 
 

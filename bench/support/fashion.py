@@ -37,7 +37,7 @@ def folder() -> Path:
 
 @cache
 def _samples(part: str) -> TensorDataset:
-    """Read a part of Fashion-MNIST: `train` or `t10k`. Return the images, reduced to 7 x 7 pixels (float32 [N, 49]), and their labels
+    """Read a split of Fashion-MNIST: `train` or `t10k`. Return the images, reduced to 7 x 7 pixels (float32 [N, 49]), and their labels
     (int64 [N]).
 
     The pixels are scaled so that they have mean 0 and variance 1 over the training set."""
@@ -52,7 +52,7 @@ def _samples(part: str) -> TensorDataset:
 
 
 class FashionMLP(Task):
-    """A perceptron 49-32-10 with ReLU, d = 1,930."""
+    """An MLP 49-32-10 with ReLU, d = 1,930."""
 
     name = "fashion"
     repeatable: ClassVar[bool] = True
@@ -76,7 +76,7 @@ class FashionMLP(Task):
 
 
 class WideMLP(FashionMLP):
-    """A perceptron 49-5000-5000-10 with ReLU, d = 25,305,010."""
+    """An MLP 49-5000-5000-10 with ReLU, d = 25,305,010."""
 
     name = "fashion-wide"
 

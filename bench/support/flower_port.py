@@ -1,6 +1,6 @@
 """Ports examples/sites.py to Flower's FedAvg, with as few changed lines as possible: its training loop yields after each round.
 
-Flower pins other versions of grpcio and protobuf than Grapevine, so it is installed into a folder of its own."""
+Flower pins other versions of grpcio and protobuf than Grapevine, so it is installed into a separate folder."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 VERSION = "1.42.0"
 PACKAGES = Path(__file__).resolve().parents[2] / "build" / f"flower-{VERSION}"
-#: The words before a command that uses Flower. It then sends nothing to its makers.
+#: The prefix of commands that use Flower. It disables Flower's telemetry.
 ENVIRONMENT = [
     "env",
     f"PYTHONPATH={PACKAGES}",
@@ -54,7 +54,12 @@ def install() -> None:
 
 
 def client(example: str, address: str, rounds: int, weight: str) -> str:
-    """Return the script of a site. rounds: in each epoch, at most its batches. weight: an expression for its weight in the mean."""
+    """Return the Flower client script of a site.
+
+    Args:
+        rounds: Rounds per epoch, at most the number of batches.
+        weight: A Python expression for the site's weight in the average.
+    """
     loop = example[example.index("for epoch in") :].partition("\n\n")[0]
     ending = f"        if schedule.last_epoch * {rounds} % len(loader) < {rounds}:\n            yield\n"
     before, after = loop.split(STEP)

@@ -1,4 +1,4 @@
-"""Measures the processor time and the memory of a process and all its descendants while it runs."""
+"""Measures the CPU time and the memory of a process and all its descendants while it runs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ TICK = os.sysconf("SC_CLK_TCK")
 
 @dataclass
 class Footprint:
-    """Measures a process and all its descendants while a `with` block runs, every `every_seconds`. root: the id of the process.
+    """A context manager that samples the resource usage of the process `root` and its descendants every `every_seconds`.
 
-    cpu_seconds: the processor time of all these processes. A process that starts and ends between two measurements is not counted.
-
-    peak_bytes: the largest amount of memory that they had together. A page of memory that n processes share counts as 1/n in each of them
-    (proportional set size). Only every `memory_every`-th measurement includes the memory, because the kernel must visit all pages for it.
+    Attributes:
+        cpu_seconds: Their total CPU time. A process that starts and ends between two samples is not counted.
+        peak_bytes: Their peak total memory (proportional set size). Only every `memory_every`-th sample includes the memory, because the
+            kernel must visit all pages for it.
     """
 
     root: int
@@ -50,7 +50,7 @@ class Footprint:
                 self.peak_bytes = max(self.peak_bytes, sum(map(proportional_bytes, pids)))
 
     def _sample(self) -> list[int]:
-        """Read the processor time of the process and its descendants. Return their ids."""
+        """Read the CPU time of the process and its descendants. Return their ids."""
         children: dict[int, list[int]] = {}
         seconds: dict[int, float] = {}
         for entry in Path("/proc").iterdir():

@@ -16,9 +16,13 @@ Verdict: TypeAlias = tuple[str, bool]
 
 
 class Case(NamedTuple):
-    """judge: gets the results of each of the runs, and raises StatisticsError if it lacks some. model: to download from Hugging Face.
+    """A performance goal and the runs that measure it.
 
-    `{repeat}` in the script of a run becomes the number of the repetition."""
+    Attributes:
+        runs: The runs. `{repeat}` in a script's arguments is replaced by the repetition number.
+        judge: Receives the results of each run, and returns the verdict. Raises StatisticsError if results are missing.
+        model: A model to download from Hugging Face.
+    """
 
     goal: str
     runs: Sequence[Run]
@@ -91,7 +95,7 @@ def scripts_case(names: Sequence[str]) -> Case:
         return f"median {middle:.2f}: {', '.join(texts)}", middle >= 1.5 and min(gains) > 1
 
     runs = [run for name in names for run in own_scripts.runs_of(name)]
-    return Case("all whole commands sooner than with one thread; median 1.5", runs, judge)
+    return Case("every whole command faster than with one thread; median speedup 1.5", runs, judge)
 
 
 def quality_case(name: str, steps: int, model: str = "") -> Case:
@@ -114,38 +118,34 @@ STEADY = Run("`--local 4`", f"{LOOP} --warm-up 41", machines=4)
 
 CASES = {
     "race": Case(
-        "2.5 times one machine, and ahead of PowerSGD; loss within 2%",
+        "speedup 2.5, and ahead of PowerSGD; loss within 2%",
         [ALONE, replace(POWER, name="DDP, 6 steps", script="dense.py --steps 6"), POWER, COMPRESS, LIKE_POWER],
         race,
     ),
     "straggler": Case(
-        "one machine 4 times slower: twice the speed of PowerSGD",
+        "one peer 4 times slower: twice the speed of PowerSGD",
         [
             replace(POWER, name=f"{POWER.name}, 20 steps", script=f"{POWER.script} --straggler 3 --steps 20"),
             replace(COMPRESS, script="dense.py --straggler 3 --machine {peer}"),
         ],
         straggler,
     ),
-    "killed": Case(
-        "one machine killed at half time: loss within 2%", [ALONE, replace(COMPRESS, fault="kill")], same_loss
-    ),
+    "killed": Case("one peer killed halfway: loss within 2%", [ALONE, replace(COMPRESS, fault="kill")], same_loss),
     "gpt": quality_case("gpt", 1000),
     "cnn": quality_case("cnn", 1000),
     "tune": quality_case("tune", 300, "sentence-transformers/all-MiniLM-L6-v2"),
     "distilgpt2": Case(
-        "1.4 times one thread",
+        "speedup 1.4 over one thread",
         [Run("one thread", GIGABIT.script, "alone"), GIGABIT],
         two_cores,
         "distilbert/distilgpt2",
     ),
     "steady": Case(
-        "2.8 times one machine; no run of ten below 2.3",
+        "speedup 2.8; no run of ten below 2.3",
         [replace(ALONE, script=STEADY.script), STEADY, replace(STEADY, name="DDP", method="ddp")],
         steady,
     ),
-    "messages": Case(
-        "8, 16 and 32 machines: constant, within 10%", [Run("simulation", "messages.py", "alone")], messages
-    ),
+    "messages": Case("8, 16 and 32 peers: constant, within 10%", [Run("simulation", "messages.py", "alone")], messages),
     "unshareable": Case(
         "at most 3 s longer; a long run, 3%",
         [Run("one thread", "graph.py", "alone"), Run("`--local 2`", "graph.py", machines=2)],

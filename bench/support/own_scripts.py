@@ -20,7 +20,7 @@ from pathlib import Path
 
 from support.runs import MAX_SECONDS, Result, Run, commands, started, summary
 
-#: The name of the file with further options. It also stands for them in a `Run`.
+#: The name of the file with additional options. It also stands for them in a `Run`.
 OPTIONS = "options"
 
 
@@ -46,7 +46,7 @@ def exists(run: Run, folder: Path) -> bool:
 
 
 def execute(run: Run, folder: Path, host: Sequence[str]) -> Result | None:
-    """Run a script once. Return None if it fails. host: the words that run a command in a network namespace."""
+    """Run a script once, and return None if it fails. `host` is the command prefix that enters a network namespace."""
     file = command_file(run, folder).absolute()
     words = shlex.split(file.read_text(), comments=True)
     if run.options:

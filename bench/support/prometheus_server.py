@@ -18,9 +18,13 @@ RULES = Path(__file__).resolve().parents[2] / "docker/prometheus/rules/*.yml"
 def prometheus(
     address: str, targets: Sequence[str], token: str, folder: Path, every: int, host: Sequence[str] = ()
 ) -> Iterator[Callable[[str], list[dict[str, Any]]]]:
-    """Run a server inside a `with` block. Yield a function that returns the series in the result of a query.
+    """Run Prometheus inside a `with` block, and yield a function that returns the series of a query.
 
-    address: where it listens. every: the seconds between two scrapes. host: the words that run a command on its host (slow_links.py)."""
+    Args:
+        address: The address to listen on.
+        every: The scrape interval in seconds.
+        host: The command prefix that enters its network namespace (see slow_links.py).
+    """
     job = {"job_name": "grapevine", "authorization": {"credentials": token}, "static_configs": [{"targets": targets}]}
     config = {
         "global": {"scrape_interval": f"{every}s", "evaluation_interval": f"{every}s"},

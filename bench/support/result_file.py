@@ -13,10 +13,12 @@ from typing import Any
 
 
 class ResultFile:
-    """The file with the finished runs of a benchmark. runs: the results by the key of the run. After each run, the file is replaced
-    atomically.
+    """Stores the finished runs of a benchmark. The file is replaced atomically after each run.
 
-    All runs of a file must have the same settings. If the file has runs with other settings, the constructor exits with an error message.
+    The constructor exits with an error message if the file contains runs with different settings.
+
+    Attributes:
+        runs: The results, by run key.
     """
 
     def __init__(self, path: Path, settings: dict[str, Any]) -> None:
@@ -47,8 +49,11 @@ class ResultFile:
     def complete(
         self, runs: Mapping[str, tuple[Callable[..., dict[str, Any]], tuple[Any, ...]]], processes: int
     ) -> None:
-        """Execute all runs that are not in the file yet, in several processes at the same time. runs: for each run, its key in the file,
-        and a function with its arguments."""
+        """Execute the missing runs in parallel processes.
+
+        Args:
+            runs: For each run, its key in the file and a function with its arguments.
+        """
         with ProcessPoolExecutor(processes, mp_context=get_context("spawn")) as pool:
             futures = {
                 pool.submit(run, *arguments): key for key, (run, arguments) in runs.items() if key not in self.runs

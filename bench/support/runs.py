@@ -1,4 +1,4 @@
-"""Runs a script of bench/workloads alone, with `grapevine run` or with DDP, and causes its faults."""
+"""Runs a script of bench/workloads alone, with `grapevine run` or with DDP, and injects faults."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MAX_SECONDS = 900.0
 #: The bandwidth of the slow links in Mbit/s.
 MBIT = 100
 PAUSE_SECONDS = 5.0
-#: How many seconds after the first steps a machine is paused.
+#: How many seconds after the first steps a peer is paused.
 PAUSED_AFTER = 1.0
 LOOP = "loop.py --sample-ms 2 --steps 120 --validation 2048"
 
@@ -39,14 +39,17 @@ Result: TypeAlias = dict[str, Any]
 class Run:
     """One way to run a script.
 
-    name: its text in the table.
-    script: the script in bench/workloads, and its arguments. `{peer}` becomes the number of the machine.
-    method: `grapevine` starts all machines with one command. With `links`, each has a daemon of its own, and they are connected over the
-    loopback interface. With `slow links`, each is a host of its own with a link of `mbit` (slow_links.py).
-    threads: of one machine alone.
-    options: more options for `grapevine run`.
-    fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps, and `kill` kills the last one then.
-    is_pinned: each command has one core of its own. has_firewalls: with slow links, only the first host accepts connections."""
+    Attributes:
+        name: The label in the table.
+        script: The script in bench/workloads, and its arguments. `{peer}` is replaced by the peer number.
+        method: `grapevine` starts all peers with one command. With `links`, each peer has its own daemon, and they connect over loopback.
+            With `slow links`, each runs on an emulated host with a link of `mbit` Mbit/s (see slow_links.py).
+        threads: The number of threads of the single-machine baseline.
+        options: Additional options for `grapevine run`.
+        fault: `pause` pauses the last peer. Halfway through training, `join` adds a peer and `kill` kills the last one.
+        is_pinned: Whether each command is pinned to its own core.
+        has_firewalls: Whether only the first host accepts connections. Applies to slow links.
+    """
 
     name: str
     script: str
@@ -65,7 +68,7 @@ class Run:
 
 
 def commands(run: Run, script: Sequence[str], address: str) -> list[list[str]]:
-    """Return the commands that start all machines of a run. address: of the first machine."""
+    """Return the commands that start all peers of a run. The first peer listens on `address`."""
     python = sys.executable
     match run.method:
         case "alone":
@@ -97,7 +100,7 @@ def start(command: Sequence[str], run: Run, folder: Path, number: int) -> subpro
 
 @contextmanager
 def started(all_commands: Sequence[Sequence[str]], run: Run, folder: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Start all machines. At the end of the `with` block, kill those that still run."""
+    """Start all peers. At the end of the `with` block, kill those that still run."""
     machines: list[subprocess.Popen[bytes]] = []
     try:
         for number, command in enumerate(all_commands):
@@ -109,23 +112,27 @@ def started(all_commands: Sequence[Sequence[str]], run: Run, folder: Path) -> It
 
 
 def kill(machine: subprocess.Popen[bytes]) -> None:
-    """Kill a machine with all its processes."""
+    """Kill a peer with all its processes."""
     with suppress(ProcessLookupError):
         os.killpg(machine.pid, signal.SIGKILL)
     machine.wait()
 
 
 def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Sequence[str] = ()) -> Result | None:
-    """Run a script once. Return what it has printed, and the duration of the whole command.
+    """Run a script once.
 
-    Return None if a machine fails, or takes longer than `max_seconds`. host: the words that run a command in the network namespace
-    of all machines, unless they have slow links."""
+    Args:
+        host: The command prefix that enters the network namespace of all peers. Ignored with slow links.
+
+    Returns:
+        The printed results and the duration of the whole command, or None if a peer fails or exceeds `max_seconds`.
+    """
     script, *arguments = run.script.split()
     words = [str(HERE / "workloads" / script), *arguments]
     network: AbstractContextManager[list[list[str]]] = nullcontext([list(host)] * run.machines)
     if run.has_slow_links:
         network = slow_links.hosts(run.machines, run.mbit)
-    # Further processes of --local must write their ids where Grapevine expects no results.
+    # Additional processes of --local must write their ids where Grapevine expects no results.
     with tempfile.TemporaryDirectory(dir="/dev/shm" if run.fault == "pause" else None) as name, network as hosts:
         if run.has_firewalls:
             for prefix in hosts[1:]:
@@ -155,7 +162,7 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
         failed = [number for number, machine in enumerate(machines) if machine.returncode]
         if failed or not results:
             number = failed[0] if failed else 0
-            how = f"machine {number}, exit code {machines[number].returncode} after {whole:.0f} s"
+            how = f"peer {number}, exit code {machines[number].returncode} after {whole:.0f} s"
             print(f"failed ({how}): {' '.join(all_commands[0])}", flush=True)
             print((folder / f"{number}.err").read_text()[-2000:], flush=True)
             return None
@@ -163,7 +170,7 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
 
 
 def summary(errors: str) -> Result:
-    """Return the figures and sentences of the summary that `grapevine run` has printed."""
+    """Parse the speedup, the bottleneck and the time breakdown from the stderr of `grapevine run`."""
     gains, reasons = (
         re.findall(r"peers: speedup ([\d.]+)", errors),
         re.findall(r"speedup is limited because (.*)", errors),
@@ -173,8 +180,14 @@ def summary(errors: str) -> Result:
 
 
 def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]], joining: Sequence[str]) -> None:
-    """Wait until the machines have made their first steps, then cause the fault of a run. joining: the command that adds a machine.
-    Raises TimeoutError if the run ends before."""
+    """Wait until the peers are training, then inject the run's fault.
+
+    Args:
+        joining: The command that adds a peer.
+
+    Raises:
+        TimeoutError: If the run ends first.
+    """
     if not run.fault:
         return
     if run.fault == "join":
@@ -203,7 +216,7 @@ def wait_for_pid(file: Path, first: subprocess.Popen[bytes]) -> int:
 
 
 def key(run: Run, number: int) -> str:
-    """Return the key of a run in the result file. Parts with the same run share its results."""
+    """Return the key of a run in the result file. Tables with the same run share its results."""
     slow = f" {run.mbit} Mbit/s" if run.has_slow_links else ""
     words = [
         run.method + slow,

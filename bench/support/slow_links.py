@@ -1,4 +1,4 @@
-"""Hosts with slow links on this machine. Each is a network namespace of Linux, whose traffic the kernel limits in both directions.
+"""Emulated hosts with slow links. Each is a Linux network namespace, whose traffic the kernel limits in both directions.
 
 This needs root, and the programs `ip` and `tc` (Debian: iproute2). No traffic leaves the namespaces.
 """
@@ -27,7 +27,7 @@ def address(number: int) -> str:
 
 @contextmanager
 def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
-    """Create hosts that exist inside a `with` block. For each of them, yield the words that run a command on it. mbit: 0 means no limit."""
+    """Create hosts for the duration of a `with` block, and yield the command prefix of each. `mbit=0` means unlimited bandwidth."""
     switch, *names = (f"grapevine-{os.getpid()}-{name}" for name in ("switch", *range(count)))
     limit = f"root tbf rate {mbit}mbit burst 64kb latency 50ms"
     with ExitStack() as created:
@@ -48,7 +48,7 @@ def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
 
 
 def drop_incoming(host: list[str]) -> None:
-    """Let a host accept no TCP connections. host: the words that run a command on it."""
+    """Block incoming TCP connections on the host with this command prefix."""
     _run(f"{' '.join(host)} iptables -w -A INPUT -i {INTERFACE} -p tcp --syn -j DROP")
 
 

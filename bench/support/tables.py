@@ -27,9 +27,13 @@ from support.runs import (
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A table. runs: the first one is the reference for the others. table: returns the table for the results of each run.
+    """One table of a benchmark.
 
-    execute: runs a script in place of the function with this name."""
+    Attributes:
+        runs: The runs. The first one is the baseline.
+        table: Formats the table from the results of each run.
+        execute: Replaces the default function that runs a script.
+    """
 
     title: str
     runs: Sequence[Run]
@@ -44,14 +48,14 @@ def median(results: Sequence[Result], name: str) -> float | None:
 
 
 def measure(saved: dict[str, Result], add: Callable[[str, Result], None], part: Part, a: argparse.Namespace) -> None:
-    """Execute the runs of a part that are missing. saved: the finished ones. add: saves another one."""
+    """Execute the runs of a table that are not in `saved`, and pass each result to `add`."""
     for number in range(1 if a.quick else min(a.repeats, part.repeats)):
         for run in part.runs:
             name = key(run, number)
             if name in saved or not any(word in run.name for word in a.rows):
                 continue
             if run.has_slow_links and not slow_links.is_possible():
-                print(f"{name}: left out, because slow links need root and the package iproute2", flush=True)
+                print(f"{name}: skipped, because slow links need root and the package iproute2", flush=True)
                 continue
             result = (part.execute or execute)(run, a.quick)
             if result is not None:
@@ -71,12 +75,10 @@ def tables(saved: dict[str, Result], parts: Sequence[Part]) -> str:
 
 
 def main(benchmark: str, description: str | None, parts: Mapping[str, Part]) -> None:
-    """Run the command of a benchmark. benchmark: the name of its result file, and of its markers in the pages of results."""
+    """Run a benchmark's command line. `benchmark` names its result file and its table markers in the docs."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=list(parts), default=list(parts), metavar="PART")
-    parser.add_argument(
-        "--rows", nargs="+", default=[""], metavar="WORD", help="only runs with such a word in the name"
-    )
+    parser.add_argument("--rows", nargs="+", default=[""], metavar="WORD", help="only runs whose name contains a WORD")
     parser.add_argument("--repeats", type=int, default=9, help="at most this many runs for each row")
     parser.add_argument("--table", action="store_true", help="only print the tables")
     parser.add_argument("--insert", action="store_true", help="print the tables and write them into the docs")

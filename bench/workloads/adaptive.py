@@ -1,6 +1,6 @@
-"""An ordinary training loop with AdamW, clipping and a schedule, which needs almost no processor time. bench/mixed_gradients.py runs it.
+"""An ordinary training loop with AdamW, clipping and a schedule, which needs almost no CPU time. bench/mixed_gradients.py runs it.
 
-The model predicts the next word in the help texts of Python. With --sites, it classifies Fashion-MNIST, and each machine has other classes.
+The model predicts the next word in the help texts of Python. With --sites, it classifies Fashion-MNIST, with different classes per site.
 The emulated accelerator and the results are those of loop.py.
 """
 

@@ -1,6 +1,6 @@
 """Fine-tune all weights of DistilGPT-2. It has no dropout here, so only compression changes the loss.
 
-The last line of the output is JSON. `seconds`: of a step after the first ones. `loss`: on held-out text."""
+The last line of the output is JSON. `seconds` is the step time after the warm-up, and `loss` is measured on held-out text."""
 
 import argparse
 import json

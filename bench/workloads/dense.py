@@ -1,6 +1,7 @@
 """A dense network with 2.4M parameters learns Fashion-MNIST with AdamW. Sleeps emulate an accelerator that needs 0.5 s for a batch.
 
-The variable RANK selects DDP. The last line of the output is JSON. `seconds`: of a step in the second half. `loss`: on held-out images."""
+The variable RANK selects DDP. The last line of the output is JSON.
+`seconds` is the step time in the second half of training, and `loss` is measured on held-out images."""
 
 import argparse
 import gzip
@@ -42,7 +43,7 @@ def make_network(device: Device) -> nn.Module:
 
 
 def with_ddp(network: nn.Module, power_rank: int | None) -> tuple[nn.Module, slice]:
-    """Return the model to call, and the rows of a batch that it gets."""
+    """Return the model to call, and this rank's shard of each batch."""
     if "RANK" not in os.environ:
         return network, slice(None)
     distributed.init_process_group("gloo")
@@ -57,8 +58,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=80)
     parser.add_argument("--power-rank", type=int, help="the rank of DDP's PowerSGD hook")
     parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
-    parser.add_argument("--straggler", type=int, help="this machine is four times slower")
-    parser.add_argument("--pids", type=Path, help="folder for a sign at half of the steps")
+    parser.add_argument("--straggler", type=int, help="this peer is four times slower")
+    parser.add_argument("--pids", type=Path, help="folder for a marker file, written halfway through training")
     given = parser.parse_args()
     steps, device = given.steps, Device(4 if given.machine == given.straggler else 1)
     torch.manual_seed(0)

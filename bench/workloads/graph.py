@@ -1,6 +1,6 @@
-"""A graph network that Grapevine can't share: each row depends on all others, and the model has no inner modules.
+"""A graph network that Grapevine can't shard: each sample depends on all others, and the model has no submodules.
 
-The last line of the output is JSON. `seconds`: of all steps. `loss`: of the last one."""
+The last line of the output is JSON. `seconds` is the total training time, and `loss` is the loss of the last step."""
 
 import argparse
 import json

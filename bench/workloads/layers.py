@@ -1,10 +1,12 @@
 """A training loop with many large parameters, which bench/devices.py runs alone, with `grapevine run` and with torch DDP.
 
-With --step-ms, each layer takes an equal part of this time for a whole batch, a third of it in the forward pass, and needs almost no
-processor time. Otherwise the layers are real linear ones. --device fake is the emulated accelerator of the tests.
+With --step-ms, each layer takes an equal fraction of this time for a full batch, a third of it in the forward pass, and needs almost no
+CPU time. Otherwise the layers are real linear ones. --device fake is the emulated accelerator of the tests.
 
-The last line of the output has the results as JSON. `step`: the median seconds of the steps after the first ones. `all`: from the first
-step to the last. `syncs`: the median number of synchronisations that Grapevine causes in a step.
+The last line of the output has the results as JSON:
+    step: The median step time after the warm-up, in seconds.
+    all: Seconds from the first step to the last.
+    syncs: The median number of synchronisations that Grapevine causes in a step.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from tests.devices import fake
 
 
 class Emulated(nn.Module):
-    """A layer with two parameters. seconds: for each sample."""
+    """An emulated layer with two parameters that takes `seconds` per sample."""
 
     def __init__(self, size: int, seconds: float) -> None:
         super().__init__()
@@ -69,7 +71,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--warm-up", type=int, default=10)
     parser.add_argument("--step-ms", type=float, default=0.0)
-    parser.add_argument("--copy-ms", type=float, default=0.0, help="for the gradient to or from the fake device")
+    parser.add_argument("--copy-ms", type=float, default=0.0, help="gradient copy time to or from the fake device")
     given = parser.parse_args()
     device = open_device(given.device)
     torch.manual_seed(0)

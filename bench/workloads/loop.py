@@ -4,13 +4,16 @@
     grapevine run --local 4 bench/workloads/loop.py --sample-ms 2 --machine {peer} --slowness 1 1 1 10
     torchrun --nproc-per-node 4 bench/workloads/loop.py --sample-ms 2
 
---sample-ms emulates an accelerator: the model sleeps so long for each sample, a third of it in the forward pass. --slowness multiplies this
-time, with one number for each machine. --delay multiplies it by 1 + Exp(this mean), drawn for each machine and step. --load-ms is a sleep
-in the data set. --validation evaluates so many samples after each epoch; DDP divides them among its processes.
+--sample-ms emulates an accelerator: the model sleeps this long per sample, a third of it in the forward pass. --slowness multiplies this
+time, with one number for each peer. --delay multiplies it by 1 + Exp(this mean), drawn for each peer and step. --load-ms is a sleep
+in the data set. --validation evaluates this many samples after each epoch; DDP shards them across its ranks.
 
-The last line of the output has the results as JSON. `seconds`: the duration of the steps after the first ones (--warm-up), scaled to all
-steps. `all`: from the first step to the last. `joined`: from the first call of the model to the first shard. `reached`: for each
---target-loss that the loss on the test data has fallen below, the step and the seconds since the first step. `loss`: on the test data.
+The last line of the output has the results as JSON:
+    seconds: The training time after --warm-up, scaled to all steps.
+    all: Seconds from the first step to the last.
+    joined: Seconds from the first forward pass to the first shard.
+    reached: For each --target-loss that the test loss fell below, the step and the seconds since the first step.
+    loss: The final test loss.
 """
 
 from __future__ import annotations
@@ -38,14 +41,14 @@ FASHION = Path("/usr/share/datasets/fashion-mnist")
 NUM_TEST = 2048
 #: The steps between two validations.
 EPOCH_STEPS = 40
-#: A shard has more samples than the trials of Grapevine.
+#: A shard has more samples than Grapevine's shardability checks use.
 TRIAL_SAMPLES = 5
 
 first_shard_at = math.inf
 
 
 class Accelerated(nn.Module):
-    """A model that takes time for each sample without using the processor. batch: the size of a whole batch."""
+    """Emulates an accelerator by sleeping for each sample. `batch` is the global batch size."""
 
     def __init__(self, model: nn.Module, seconds: float, batch: int) -> None:
         super().__init__()
@@ -79,9 +82,11 @@ class Loaded(Dataset[tuple[Tensor, ...]]):
 
 
 class Ballast(nn.Module):
-    """A model with many more parameters, which cost little time. Their mean is added to the first output, so all have a gradient.
+    """Adds many cheap parameters to a model. Their mean is added to the first output, so all have a gradient.
 
-    is_idle: they are not used, and cost no processor time, as on an accelerator. The machines exchange them all the same."""
+    Args:
+        is_idle: Leave them unused, so that they cost no CPU time, as on an accelerator. The peers still exchange them.
+    """
 
     def __init__(self, model: nn.Module, size: int, is_idle: bool) -> None:
         super().__init__()
@@ -125,7 +130,7 @@ def numbers(size: int, *shape: int) -> Iterator[TensorDataset]:
 
 
 def make(task: str, size: int) -> tuple[nn.Module, TensorDataset, TensorDataset]:
-    """Return the model, the training data and the test data of a task. size: the number of samples, if they are random."""
+    """Return the model, the training data and the test data of a task. Synthetic datasets have `size` samples."""
     if task == "fashion":  # the model of examples/fashion.py
         layers = (nn.Conv2d(1, 16, 3, stride=2), nn.ReLU(), nn.Conv2d(16, 32, 3, stride=2), nn.ReLU())
         return nn.Sequential(*layers, nn.Flatten(), nn.Linear(1152, 10)), *clothes()  # type: ignore[return-value]
@@ -152,7 +157,7 @@ def validate(model: nn.Module, test: TensorDataset, given: argparse.Namespace) -
 
 
 def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: argparse.Namespace) -> dict[str, Any]:
-    """Make all steps, and return the results."""
+    """Run the training loop, and return the results."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=given.lr)
     sample_seconds = given.sample_ms / 1000 * given.slowness[given.machine % len(given.slowness)]
     device = Accelerated(model, sample_seconds, given.batch) if sample_seconds else model
@@ -188,7 +193,7 @@ def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: arg
         if given.validation:
             validate(device, test, given)
     seconds = (time.monotonic() - began) * steps / (steps - given.warm_up)
-    check_targets()  # with gossip, the model has now become the mean of all machines
+    check_targets()  # with gossip, the model is now the average over all peers
     times = {"seconds": seconds, "all": last_at - first_at, "reached": reached, "joined": first_shard_at - called_at}
     return {**times, "steps": steps, "loss": test_loss(model, test)}
 
@@ -210,7 +215,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
     parser.add_argument("--slowness", type=float, nargs="+", default=[1.0])
-    parser.add_argument("--pids", type=Path, help="folder for the process ids, and for a sign after the first steps")
+    parser.add_argument("--pids", type=Path, help="folder for the process ids and the progress marker files")
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""Print as JSON how many control messages a follower sends and receives in a step, in virtual time, by the number of machines."""
+"""Print as JSON how many control messages a follower sends and receives in a step, in virtual time, by the number of peers."""
 
 import json
 

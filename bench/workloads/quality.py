@@ -1,7 +1,11 @@
-"""Three small trainings that show what `--compress` costs in validation loss.
+"""Three small training runs that show what `--compress` costs in validation loss.
 
-Their steps are too short to be shared, and whole calls have exact gradients. So --whole-seconds makes only the whole calls slow.
-The last line of the output is JSON. `loss`: on held-out data. `compressed`: the fraction of the steps with a gradient of low rank."""
+Their steps are too short to be sharded, and replicated forward passes have uncompressed gradients. To force sharding, --whole-seconds slows
+down only the replicated passes.
+
+The last line of the output is JSON. `loss` is measured on held-out data, and `compressed` is the fraction of steps with a low-rank
+gradient.
+"""
 
 import argparse
 import json
@@ -73,7 +77,7 @@ def speeches() -> list[str]:
 
 
 def gpt() -> Training:
-    """Return a pretraining with tied embeddings."""
+    """Set up language-model pretraining with tied embeddings."""
     words = re.findall(r"\w+|[.,]", " ".join(speeches()).lower())
     tokens = {word: token for token, (word, _) in enumerate(Counter(words).most_common(WORDS - 1), 1)}
     rows, model = torch.tensor([tokens.get(word, 0) for word in words]).unfold(0, LENGTH + 1, LENGTH), LanguageModel()
@@ -82,7 +86,7 @@ def gpt() -> Training:
 
 
 def cnn() -> Training:
-    """Return a training on Fashion-MNIST."""
+    """Set up a CNN for Fashion-MNIST."""
     layers: list[nn.Module] = []
     for before, after in (1, 16), (16, 48), (48, 64):
         layers += [nn.Conv2d(before, after, 3, 2, 1), nn.GroupNorm(4, after), nn.ReLU()]
@@ -92,7 +96,7 @@ def cnn() -> Training:
 
 
 def tune() -> Training:
-    """Return a fine-tuning of two pretrained layers, which assign 16 tokens of a speech to one of four periods."""
+    """Set up fine-tuning of two pretrained layers, which assign 16 tokens of a speech to one of four periods."""
     from transformers import AutoModel, AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(ENCODER)
@@ -112,7 +116,7 @@ def tune() -> Training:
 
 
 def has_low_rank(matrix: Any) -> bool:
-    """Return whether the rank is at most the one with which factors of 8 bits are 64 times smaller than the matrix."""
+    """Return whether the matrix has at most the rank at which int8 factors give a compression ratio of 64."""
     rank = round(matrix.numel() / sum(matrix.shape) / 16)
     probe = torch.randn(matrix.shape[1], rank + 4, generator=torch.Generator().manual_seed(0))
     return bool(torch.linalg.matrix_rank(matrix @ probe, rtol=1e-5) <= rank)

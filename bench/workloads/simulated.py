@@ -1,7 +1,7 @@
-"""Simulate machines with speeds from 1 to 10 that share their batches, with 32 samples for each machine.
+"""Simulate loader sharding on heterogeneous machines with speeds from 1 to 10, and 32 samples per peer.
 
-The last line of the output has the results as JSON: which part of the sum of their speeds they reach, and the same if all machines get
-equal parts and wait for the slowest one, as with DDP. The second number is calculated, without any time for messages.
+The last line of the output is JSON. It has the fraction of their total throughput that the peers achieve, and the same fraction for equal
+shards, where all wait for the slowest peer as in DDP. The latter is calculated, and ignores communication.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 SAMPLES = 32
-#: So long the fastest machine needs for these samples.
+#: The time that the fastest peer needs for these samples.
 SECONDS = 0.1
 
 

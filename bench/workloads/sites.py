@@ -23,7 +23,7 @@ def main() -> None:
     parser.add_argument("--script", default=str(EXAMPLE), help="a changed copy of the example")
     parser.add_argument("--site", type=int)
     parser.add_argument("--sample-ms", type=float, default=0.0, help="a sleep for each sample of the training")
-    parser.add_argument("--slowness", type=float, nargs="+", default=[1.0], help="its factor at each site")
+    parser.add_argument("--slowness", type=float, nargs="+", default=[1.0], help="slowdown factor of each site")
     given, others = parser.parse_known_args()
     seconds = given.sample_ms / 1000 * given.slowness[(given.site or 0) % len(given.slowness)]
 

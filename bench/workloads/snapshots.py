@@ -1,6 +1,6 @@
 """Trains the network of dense.py, and saves its weights every few steps. bench/loss_over_time.py evaluates them after the run.
 
-The variable RANK selects DDP. Only DDP also saves its optimizer, because it must restart after the loss of a machine."""
+The variable RANK selects DDP. Only DDP also saves its optimizer, because it must restart after the loss of a peer."""
 
 import argparse
 import os
@@ -24,7 +24,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--power-rank", type=int, help="the rank of DDP's PowerSGD hook")
     parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
-    parser.add_argument("--straggler", type=int, help="this machine is four times slower")
+    parser.add_argument("--straggler", type=int, help="this peer is four times slower")
     given = parser.parse_args()
     torch.manual_seed(0)
     torch.set_flush_denormal(True)

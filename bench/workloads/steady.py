@@ -1,4 +1,4 @@
-"""A training whose result hardly depends on rounding, for bench/soak_script.py. A sleep inside the model stands for an accelerator.
+"""A training run whose result hardly depends on rounding, for bench/soak_script.py. A sleep inside the model emulates an accelerator.
 
     python bench/workloads/steady.py STEPS SECONDS_OF_A_STEP
 

@@ -1,4 +1,4 @@
-"""Train an MLP on one site's part of Fashion-MNIST at 7 x 7 pixels, or on the pooled data, and print the test accuracy as JSON."""
+"""Train an MLP on one site's shard of Fashion-MNIST at 7 x 7 pixels, or on the pooled data, and print the test accuracy as JSON."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def read(name: str, header: int, size: int) -> Tensor:
 def train(words: list[str] | None = None) -> float:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--site", type=int, help="default: the data of all sites")
-    parser.add_argument("--ratios", type=int, nargs="+", required=True, help="by which each site is smaller")
+    parser.add_argument("--ratios", type=int, nargs="+", required=True, help="factor by which each site is smaller")
     parser.add_argument("--data", choices=("iid", "disjoint"), default="iid")
     parser.add_argument("--optimizer", choices=("adam", "sgd"), default="adam")
     parser.add_argument("--epochs", type=int, default=4)

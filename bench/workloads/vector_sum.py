@@ -1,4 +1,4 @@
-"""One of two processes that add up a vector on the loopback interface: with Grapevine's all-reduce over gRPC with TLS, and with gloo.
+"""One of two processes that all-reduce a vector on the loopback interface: with Grapevine over gRPC with TLS, and with gloo.
 
     torchrun --nproc-per-node 2 bench/workloads/vector_sum.py
 

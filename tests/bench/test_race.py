@@ -44,7 +44,7 @@ def test_the_table_reports_medians_and_speed_ups_over_one_machine(race: Any) -> 
     assert race.table(results, 8).splitlines()[2:] == [
         "| one machine alone, PyTorch | 60 s, 1.0x | **60 s, 1.0x** | **60 s, 1.0x** |",
         "| Grapevine, `dpsgd` | **30 s, 2.0x** | **59 s, 1.0x** | not reached |",
-        "| Grapevine, `dpsgd`, without the slow machine | – | **58 s, 1.0x** | **58 s, 1.0x** |",
+        "| Grapevine, `dpsgd`, without the straggler | – | **58 s, 1.0x** | **58 s, 1.0x** |",
     ]
     assert "| dpsgd | 8 | one-4x | 0.3 | 2 of 3 runs | 90.0% |" in race.details(results, 8)
 
