@@ -164,6 +164,15 @@ async def test_a_large_file_arrives_when_it_no_longer_changes(rig: Rig) -> None:
     assert (rig.here / "model.pt").read_bytes() == content
 
 
+async def test_a_second_host_does_not_replace_files_with_similar_names(rig: Rig) -> None:
+    unsaved, others = ["best_model.pt", "a (1).pt"], ["model.pt", "best", "file"]
+    write(rig.there, *unsaved, *others, text="first")
+    await rig.bring()
+    write(rig.there, *unsaved, *others, text="second")
+    await rig.bring(lacking="still the older file: best_model.pt, a (1).pt; copy these files from another peer")
+    assert [name for name in unsaved + others if (rig.here / name).read_text() == "second"] == unsaved
+
+
 async def test_a_second_host_adds_only_what_the_first_has_unsaved(rig: Rig) -> None:
     write(rig.there, "log.csv", "best.pt", text="first")
     await rig.bring()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import filecmp
 import os
+import re
 import stat
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -65,7 +66,7 @@ class Results:
             for name, now in listed.items()
             if now != seen.fetched.get(name)
             and (is_final or now[0] <= SMALL_BYTES or now == seen.listed.get(name))
-            and (lacking is None or name not in self._brought or self._relative(name) in lacking)
+            and (lacking is None or name not in self._brought or _is_listed(self._relative(name), lacking))
         }
         seen.listed = listed
         seen.fetched |= {name: due[name] for name in await self._fetch(connection, sorted(due))}
@@ -176,6 +177,11 @@ class Results:
         backup = next(path for i in count(1) if not (path := Path(f"{target}.~{i}~")).exists())
         target.rename(backup)
         self._notify(f"the hosts did not have {self._relative(target)}; the older file is now {backup.name}")
+
+
+def _is_listed(name: str, notices: str) -> bool:
+    """Return whether a file is an item of a list in these notices, such as "...: a.pt, b.pt; ..."."""
+    return re.search(rf"[:,] {re.escape(name)}(,|;| and \d+ more;)", notices) is not None
 
 
 def _is_ordinary(path: Path) -> bool:

@@ -166,8 +166,10 @@ class StaleWeightGuard(OwnFiles):
     def _report(self) -> None:
         for state, exists in (("absent", False), ("still the older file", True)):
             if names := [os.path.relpath(path) for path in self._written if path.exists() == exists]:
-                more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-                files = ", ".join(names[-MAX_NAMED:]) + more
+                # An outdated file looks like a result, so all of them are named. `--hosts` replaces the named ones.
+                limit = len(names) if exists else MAX_NAMED
+                more = f" and {len(names) - limit} more" if len(names) > limit else ""
+                files = ", ".join(names[-limit:]) + more
                 print_notice(
                     f"not written, because this peer was fast-forwarding, and so {state}: {files}; copy these files from another peer"
                 )
