@@ -56,6 +56,12 @@ def test_peers_with_equal_settings_accept_each_other() -> None:
             "a",
             "peer 1 has --a ?, but this peer has no --a",
         ),
+        (
+            replace(REMOTE, settings={**LOCAL.settings, "random graph": "f00d"}),
+            None,
+            "random graph",
+            "peer 1 has random graph f00d, but this peer has no random graph",
+        ),
     ],
 )
 def test_the_error_names_the_first_difference(

@@ -141,7 +141,7 @@ def check_hello(
     for key in sorted(local.settings.keys() | remote.settings.keys()):
         values = remote.settings.get(key), local.settings.get(key)
         if values[0] != values[1]:
-            option = "--" + _quote(key).lstrip("-")
+            option = _quote(key) if " " in key else "--" + _quote(key).lstrip("-")  # a key with spaces is a description
             has = [f"has no {option}" if value is None else f"has {option} {_quote(value)}" for value in values]
             return Refusal(key, f"peer {remote.peer} {has[0]}, but this peer {has[1]}")
     return None
