@@ -34,7 +34,7 @@ ROWS = {
     "forecast.py, `python` with one thread": (f"OMP_NUM_THREADS=1 python {FORECAST}", LOSS),
     "forecast.py, `python` with two threads": (f"OMP_NUM_THREADS=2 python {FORECAST}", LOSS),
     "forecast.py, `--local 2`": (f"grapevine run --local 2 {FORECAST}", LOSS),
-    "forecast.py, two machines, one is killed": (lines_with(f"--join .*{FORECAST}"), LOSS),
+    "forecast.py, two peers, one is killed": (lines_with(f"--join .*{FORECAST}"), LOSS),
     "sites.py, the largest site alone": ("python examples/sites.py --site 0", ACCURACY),
     "`dpsgd --closing barrier`": (f"{DPSGD} --closing barrier", TARGET),
     "`dpsgd`": (DPSGD, TARGET),

@@ -217,15 +217,15 @@ async def test_ad_psgd_averages_again_with_a_peer_that_was_suspended(monkeypatch
         while rig.peers[1].state != "training" or rig.peers[0].runner.totals.rounds < 12:
             await asyncio.sleep(0.005)
         runner = rig.peers[1].runner
-        run_forward = runner._run_forward
+        execute = runner._execute
 
         async def paused(action: Action) -> object:
             if not paused_at:
                 paused_at.append(rig.peers[0].runner.totals.rounds)
                 await asyncio.sleep(1.5)
-            return await run_forward(action)
+            return await execute(action)
 
-        runner._run_forward = paused  # type: ignore[method-assign]
+        runner._execute = paused  # type: ignore[method-assign]
         async with asyncio.timeout(20):
             while not paused_at or rig.peers[0].parts.algorithm._averagings <= paused_at[0] + 5:  # type: ignore[attr-defined]
                 await asyncio.sleep(0.01)

@@ -102,9 +102,9 @@ class MeanModel:
         """Return the mean [d] of this model and those of the other peers, and send it to them."""
 
         async def average(start: int) -> None:
-            reached, total = await self._run_forward(Request(0, "sum", start, round, tuple(others)), None)
+            reached, total = await self._execute(Request(0, "sum", start, round, tuple(others)), None)
             assert total is not None
-            await self._run_forward(Request(0, "put", start, 0, reached[1:]), total.div_(len(reached)))
+            await self._execute(Request(0, "put", start, 0, reached[1:]), total.div_(len(reached)))
 
         await self._for_all_pieces(average)
         return self._memory()
@@ -138,7 +138,7 @@ class MeanModel:
 
         await asyncio.gather(*(take_turns() for _ in range(WINDOW)))
 
-    async def _run_forward(self, request: Request, piece: Tensor | None) -> Result:
+    async def _execute(self, request: Request, piece: Tensor | None) -> Result:
         place, total = slice(request.start, request.start + PIECE), None
         if request.kind == "get":
             return ((), None) if self.mean is None else ((self._peer,), self.mean[place])
@@ -205,7 +205,7 @@ class MeanModel:
         return ""
 
     async def _reply(self, neighbor: int, request: Request, piece: Tensor | None) -> None:
-        reached, result = await self._run_forward(request, piece)
+        reached, result = await self._execute(request, piece)
         self._send(neighbor, Reply(request.number, reached), result)
 
     def link_down(self, neighbor: int) -> None:

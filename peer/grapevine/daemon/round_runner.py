@@ -27,12 +27,12 @@ from grapevine.protocols.gossip.algorithm import RoundBroken, Update, zeros
 from grapevine.protocols.gossip.closing import CloseReason
 from grapevine.protocols.gossip.effects import (
     Accumulated,
-    AddUp,
+    AllReduceGradient,
     BatchGradient,
-    ComputePart,
+    ComputeShard,
     Effect,
+    ExtraSamples,
     Inbox,
-    MoreRows,
     Publish,
 )
 from grapevine.protocols.gossip.host import (
@@ -83,7 +83,9 @@ class BatchSharing(Protocol):
 
     def part(self, num_samples: int) -> slice: ...
 
-    async def all_reduce(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows: ...
+    async def all_reduce(
+        self, effect: AllReduceGradient, part: Accumulated, seconds: float
+    ) -> BatchGradient | ExtraSamples: ...
 
 
 class RoundRunner:
@@ -202,7 +204,7 @@ class RoundRunner:
         host.begin()
         try:
             while not isinstance(action := host.resume(time.monotonic(), result), RoundReport):
-                result = await self._run_forward(action)
+                result = await self._execute(action)
         except BaseException as error:
             host.cancel_round(error)
             if isinstance(error, Superseded):
@@ -253,7 +255,7 @@ class RoundRunner:
 
     # actions
 
-    async def _run_forward(self, action: Action) -> object:
+    async def _execute(self, action: Action) -> object:
         """Execute an action of the `RoundInterpreter`, and return its result."""
         control, trainer, round = self._control, self._trainer, self._control.round
         match action:
@@ -282,9 +284,9 @@ class RoundRunner:
                 assert control.broadcast_links is not None
                 control.broadcast_links.publish(message)
                 return Inbox({})
-            case ComputePart():
+            case ComputeShard():
                 return self._take_part(action)
-            case AddUp():
+            case AllReduceGradient():
                 assert self.task_steps is not None
                 assert self.host.gradients is not None
                 return await self.task_steps.all_reduce(action, self.host.gradients, self.host.accumulating)
@@ -310,7 +312,7 @@ class RoundRunner:
         elif not self.host.exchanger.pending:
             self._exchanges_changed.set()
 
-    def _take_part(self, effect: ComputePart) -> Accumulated | None:
+    def _take_part(self, effect: ComputeShard) -> Accumulated | None:
         """Give the trainer this peer's shard of a batch. If the shard is empty, return its result instead."""
         assert self.task_steps is not None
         part = self.task_steps.part(effect.num_samples)

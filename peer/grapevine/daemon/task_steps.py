@@ -18,7 +18,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.protocols.gossip.effects import Accumulated, AddUp, BatchGradient, MoreRows
+from grapevine.protocols.gossip.effects import Accumulated, AllReduceGradient, BatchGradient, ExtraSamples
 from grapevine.protocols.gossip.host import Stopped, Superseded
 from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
 from grapevine.protocols.shared_batches.leader import LOCAL_BYTES
@@ -102,7 +102,9 @@ class TaskSteps:
         """Return which samples of the next batch this peer computes."""
         return self._steps.part(num_samples)
 
-    async def all_reduce(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows:
+    async def all_reduce(
+        self, effect: AllReduceGradient, part: Accumulated, seconds: float
+    ) -> BatchGradient | ExtraSamples:
         """All-reduce the gradients of all peers for this step.
 
         Args:
@@ -124,7 +126,7 @@ class TaskSteps:
                 raise Superseded
         done: Done | More = self._done
         if isinstance(done, More):
-            return MoreRows(done.keeps)
+            return ExtraSamples(done.keeps)
         if done.vector is not None:  # other peers may still receive this vector, and the optimizer may change it
             await self._runner.off_loop(partial(vector.copy_, done.vector))
         return BatchGradient(vector, done.sum.weight, self._steps.has_used(done))

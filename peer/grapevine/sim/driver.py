@@ -13,7 +13,7 @@ from grapevine.protocols.gossip.algorithm import Algorithm, RoundBroken
 from grapevine.protocols.gossip.broadcast import BroadcastFrame, BroadcastLinks, encode
 from grapevine.protocols.gossip.closing import ClosingPolicy
 from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
-from grapevine.protocols.gossip.effects import AddUp, ComputePart, Inbox, Publish
+from grapevine.protocols.gossip.effects import AllReduceGradient, ComputeShard, Inbox, Publish
 from grapevine.protocols.gossip.host import (
     Action,
     Advance,
@@ -60,9 +60,9 @@ class Sharing(Protocol):
 
     def has_begun(self) -> bool: ...
 
-    def compute(self, effect: ComputePart) -> None: ...
+    def compute(self, effect: ComputeShard) -> None: ...
 
-    def all_reduce(self, effect: AddUp) -> None: ...
+    def all_reduce(self, effect: AllReduceGradient) -> None: ...
 
     def round_ended(self) -> None: ...
 
@@ -158,7 +158,7 @@ class SimPeer:
                         return
                     host.begin()
                     result = None
-                elif (result := self._run_forward(action)) is None:
+                elif (result := self._execute(action)) is None:
                     return
         except Superseded as error:
             host.cancel_round(error)
@@ -167,7 +167,7 @@ class SimPeer:
             host.cancel_round(error)
             self._simulation.broken(self, error)
 
-    def _run_forward(self, action: Action) -> object:
+    def _execute(self, action: Action) -> object:
         """Execute an action and return its result. Return None if it takes time. Then an event continues the round."""
         now, round, state = self._events.now, self.coordination.round, self.algorithm.state
         if isinstance(action, (WaitForChange, WaitForExchanges)):
@@ -193,10 +193,10 @@ class SimPeer:
             return Inbox({})
         elif isinstance(action, CatchUp):
             self._catch_up(action)
-        elif isinstance(action, ComputePart) and self.sharing is not None:
+        elif isinstance(action, ComputeShard) and self.sharing is not None:
             self.sharing.compute(action)
         else:
-            assert isinstance(action, AddUp), "the simulator runs no scripts"
+            assert isinstance(action, AllReduceGradient), "the simulator runs no scripts"
             assert self.sharing is not None
             self.sharing.all_reduce(action)
         return None

@@ -18,7 +18,7 @@ from grapevine.allreduce.decision import AllReducePlan, weighted_mean
 from grapevine.allreduce.rounding import Int8Codec, num_bytes_of
 from grapevine.protocols.gossip.algorithms.shared_batch import SharedBatch
 from grapevine.protocols.gossip.closing import CloseReason
-from grapevine.protocols.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
+from grapevine.protocols.gossip.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
 from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
 from grapevine.protocols.shared_batches.leader import SMALL_BYTES
 from grapevine.protocols.shared_batches.messages import Done, Message, Origin
@@ -42,7 +42,7 @@ class PartDevice(Device):
         return self._slowness.finish(now, seconds)
 
     def compute_part(
-        self, round: int, effect: ComputePart, part: slice, params: Tensor, began: float, now: float
+        self, round: int, effect: ComputeShard, part: slice, params: Tensor, began: float, now: float
     ) -> Accumulated:
         """Compute the gradient at `params` [d] of a shard that started at the time `began` and finishes now."""
         self._num_started += 1
@@ -65,7 +65,7 @@ class CopiedState(NamedTuple):
     optimizer: dict[str, Any]
 
 
-class PendingSum:
+class PendingAllReduce:
     """A simulated all-reduce of large gradients. It completes when all members have entered it and exchanged their vectors.
 
     Attributes:
@@ -94,7 +94,7 @@ class SharedSteps:
         host: SimPeer,
         environment: Environment,
         all_steps: Sequence[SharedSteps],
-        sums: dict[tuple[int, int, int], PendingSum],
+        sums: dict[tuple[int, int, int], PendingAllReduce],
         chunk_samples: int,
     ) -> None:
         is_common = not host.algorithm.state.different_data
@@ -114,7 +114,7 @@ class SharedSteps:
         self._tick_at: float | None = None
         self._computed = 0  # samples of the current shard
         self._seconds = 0.0  # how long it took
-        self._effect: AddUp | None = None
+        self._effect: AllReduceGradient | None = None
         self._closes: deque[AllReducePlan] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of them have ended
         self._rounded: dict[bool, Int8Codec] = {}  # for the own gradient, and for the mean
         self._donates_to: tuple[int, ...] = ()
@@ -137,7 +137,7 @@ class SharedSteps:
         self._handle()
         return False
 
-    def compute(self, effect: ComputePart) -> None:
+    def compute(self, effect: ComputeShard) -> None:
         """Compute this peer's shard, and then continue the algorithm."""
         now, host = self._events.now, self._host
         part = self.steps.part(effect.num_samples)
@@ -149,7 +149,7 @@ class SharedSteps:
         ends_at = device.time_of(now, host.round, self._computed, self._chunk_samples)
         self._events.call_at(ends_at, self._finish_part, host.round, effect, part, now)
 
-    def _finish_part(self, round: int, effect: ComputePart, part: slice, began: float) -> None:
+    def _finish_part(self, round: int, effect: ComputeShard, part: slice, began: float) -> None:
         host = self._host
         if host.has_stopped or host.round != round:
             return
@@ -160,7 +160,7 @@ class SharedSteps:
         if not (host.device.nonfinite_in_a_row and self._environment.diverged(host)):
             host.resume_round(done)
 
-    def all_reduce(self, effect: AddUp) -> None:
+    def all_reduce(self, effect: AllReduceGradient) -> None:
         """All-reduce the gradients of all peers, and then continue the algorithm."""
         self._effect, vector = effect, effect.gradient
         num_bytes = self._environment.vector_bytes(vector)
@@ -205,7 +205,7 @@ class SharedSteps:
         """Send the protocol's pending messages, and execute its events."""
         if self._host.has_stopped:
             return
-        self.steps.drain(self._send, self._run_forward)
+        self.steps.drain(self._send, self._execute)
         when = self.steps.next_at()
         if when is not None and (self._tick_at is None or when < self._tick_at):
             self._tick_at = max(when, self._events.now)
@@ -233,7 +233,7 @@ class SharedSteps:
         self._host.bytes_sent += num_bytes
         return network.vector_arrival(own, peer, num_bytes, now)
 
-    def _run_forward(self, event: object) -> None:
+    def _execute(self, event: object) -> None:
         if self._host.has_stopped:
             return
         match event:
@@ -245,7 +245,7 @@ class SharedSteps:
                 self._finish_step(done)
             case More(keeps):
                 self._effect = None
-                self._host.resume_round(MoreRows(keeps))
+                self._host.resume_round(ExtraSamples(keeps))
             case Transfer(close):
                 self._exchange(close)
             case Copy(donor, origin):
@@ -275,7 +275,7 @@ class SharedSteps:
                 self.steps.transferred(close, None, owner, self._events.now)
                 return
         key = self.steps.term, close.step, close.attempt
-        total = self._sums.setdefault(key, PendingSum())
+        total = self._sums.setdefault(key, PendingAllReduce())
         if len(self._sums) > KEPT_SUMS:
             del self._sums[next(iter(self._sums))]
         if self._effect is not None and self._host.peer in close.owners:

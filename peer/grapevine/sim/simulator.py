@@ -46,7 +46,7 @@ from grapevine.sim.driver import SimPeer
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
 from grapevine.sim.prefetching import Prefetcher, start_prefetcher
-from grapevine.sim.shared_steps import PartDevice, PendingSum, SharedSteps
+from grapevine.sim.shared_steps import PartDevice, PendingAllReduce, SharedSteps
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunk import LocalGradientWorker
@@ -142,7 +142,7 @@ class Simulation:
 
     def _share_batches(self) -> None:
         made: list[SharedSteps] = []
-        sums: dict[tuple[int, int, int], PendingSum] = {}
+        sums: dict[tuple[int, int, int], PendingAllReduce] = {}
         made += [SharedSteps(peer, self, made, sums, self.config.chunk_samples) for peer in self.peers]
         for peer, steps in zip(self.peers, made, strict=True):
             peer.sharing = steps

@@ -22,7 +22,7 @@ from grapevine.launch.ssh.connection import Connection, Lost, Unusable
 from grapevine.launch.ssh.folder import Copy
 from grapevine.launch.ssh.launcher import Launcher
 from grapevine.launch.ssh.messages import Listing, Part, Ready
-from grapevine.launch.ssh.results import Results, Seen
+from grapevine.launch.ssh.results import HostFiles, Results
 from grapevine.launch.ssh.transfer import Receiver, is_present
 from grapevine.options.scripts import read_options
 from grapevine.system.exit_codes import ConfigError
@@ -88,7 +88,7 @@ class Rig:
         self.notices: list[str] = []
         self.results, self._seen, self._connection = (
             Results([self.here], self.here, self.notices.append),
-            Seen(),
+            HostFiles(),
             connection,
         )
         write(self.here, "train.py")

@@ -87,10 +87,10 @@ class Machine:
         self.call(lambda now: self.steps.begin(now, "", self.checkpoint, BATCH * self.seconds if size else 0.0, size))
 
     def _handle(self) -> None:
-        self.steps.drain(lambda to, message: self._cluster.send(self.slot, to, message), self._run_forward)
+        self.steps.drain(lambda to, message: self._cluster.send(self.slot, to, message), self._execute)
         self._schedule_tick()
 
-    def _run_forward(self, event: StepEvent) -> None:
+    def _execute(self, event: StepEvent) -> None:
         match event:
             case Begin(donates_to):
                 self._donate(donates_to)

@@ -10,7 +10,7 @@ import pytest
 
 from grapevine.allreduce.contribution import Contribution
 from grapevine.balancing.shards import assign_shards
-from grapevine.protocols.shared_batches.leading.resting import FIRST_STEPS, EndedStep, RestingMachines
+from grapevine.protocols.shared_batches.leading.resting import FIRST_STEPS, EndedStep, IdlePeers
 from grapevine.protocols.shared_batches.leading.team import Team
 from grapevine.protocols.shared_batches.leading.wire_format import Wire
 from grapevine.protocols.shared_batches.messages import Gradient, Join
@@ -142,7 +142,7 @@ def test_without_a_step_alone_the_speed_of_the_shards_decides(sum_seconds: float
 @pytest.mark.parametrize(("shard_seconds", "rests"), [(1.1, False), (2.0, True)])
 def test_steps_with_prefetched_whole_batches_make_no_machine_rest(shard_seconds: float, rests: bool) -> None:
     """A loader with four workers has requested eight batches when the second machine joins."""
-    resting, now = RestingMachines(0, {0, 1}, lambda *_: None, can_rest=True, short_seconds=0.0), 0.0
+    resting, now = IdlePeers(0, {0, 1}, lambda *_: None, can_rest=True, short_seconds=0.0), 0.0
     for slot in (0, 1):
         resting.admit(slot)
     found: list[int] = []
@@ -158,7 +158,7 @@ def test_steps_with_prefetched_whole_batches_make_no_machine_rest(shard_seconds:
 @pytest.mark.parametrize(("shard_seconds", "rests"), [(0.6, False), (1.0, True)])
 def test_steps_that_accumulate_more_batches_make_no_machine_rest(shard_seconds: float, rests: bool) -> None:
     """A whole batch takes a second. The steps grow from one batch to four."""
-    resting, now = RestingMachines(0, {0, 1}, lambda *_: None, can_rest=True, short_seconds=0.0), 0.0
+    resting, now = IdlePeers(0, {0, 1}, lambda *_: None, can_rest=True, short_seconds=0.0), 0.0
     for slot in (0, 1):
         resting.join(slot, Join(None, whole_seconds=1.0))
         resting.admit(slot)

@@ -280,7 +280,7 @@ class Process:
     def _leave(self, *, is_silent: bool = False) -> None:
         if not is_silent and self.links:
             self.member.leave(self._simulation.now)
-            self._run_forward()
+            self._execute()
         for link in self.links.values():
             link.send(partial(link.peer.unlink, self.slot, self))
 
@@ -314,7 +314,7 @@ class Process:
             return
         while self._events and self._is_open:
             self._events.popleft()()
-            self._run_forward()
+            self._execute()
 
     def receive(self, sender: Process, message: Message) -> None:
         if sender.slot in self.links and self.links[sender.slot].peer is sender:
@@ -341,7 +341,7 @@ class Process:
             self.member.peers.delay = 2 * self._simulation.delay
             self.member.tick(self._simulation.now)
 
-    def _run_forward(self) -> None:
+    def _execute(self) -> None:
         member, simulation = self.member, self._simulation
         self.member.trim()
         messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []

@@ -4,11 +4,11 @@ does both at random times. tests/protocols/shared_batches tests these decisions 
 import runpy
 
 from grapevine.protocols.shared_batches.leading import deadlines, roster
-from grapevine.protocols.shared_batches.leading.resting import RestingMachines
+from grapevine.protocols.shared_batches.leading.resting import IdlePeers
 
 if __name__ == "__main__":
     vars(deadlines).update(NO_HEARTBEAT_SECONDS=30.0)
     vars(roster).update(
-        RestingMachines=lambda *args, **options: RestingMachines(*args, **{**options, "can_rest": False}),
+        IdlePeers=lambda *args, **options: IdlePeers(*args, **{**options, "can_rest": False}),
     )
     runpy.run_module("grapevine", run_name="__main__")

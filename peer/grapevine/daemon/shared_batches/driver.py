@@ -200,7 +200,7 @@ class StepDriver:
         """Send the protocol's pending messages and handle its events."""
         if self._is_closed:
             return
-        self.steps.drain(self._send, self._run_forward)
+        self.steps.drain(self._send, self._execute)
         if self._timer is not None:
             self._timer.cancel()
         when = self.steps.next_at()
@@ -212,7 +212,7 @@ class StepDriver:
         else:
             self._transport.send(peer, encode(message))
 
-    def _run_forward(self, event: StepEvent) -> None:
+    def _execute(self, event: StepEvent) -> None:
         match event:
             case Transfer(close):
                 if self._adding is not None and self._adding[0] == close.step:

@@ -11,7 +11,7 @@ from grapevine.channel.reached import ENDED_WITHOUT
 from grapevine.launch.ssh.connection import Connection
 from grapevine.launch.ssh.messages import Ready
 from grapevine.launch.ssh.output import Lines, Notices
-from grapevine.launch.ssh.results import Seen
+from grapevine.launch.ssh.results import HostFiles
 
 #: Patterns that recognize Grapevine's messages in a script's output.
 JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
@@ -48,7 +48,7 @@ class Attempt:
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
         self.name, self.connection, self.ready, self.begins = name, connection, ready, begins
         self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self.lines, self.notices, self.seen = {1: Lines(), 2: Lines()}, Notices(), Seen()
+        self.lines, self.notices, self.seen = {1: Lines(), 2: Lines()}, Notices(), HostFiles()
         self.peer: str | None = None
         self.was_behind, self.differs, self.is_dropped, self.unsaved = is_late, False, False, ""
         self.is_idle, self.began_at = False, time.monotonic()

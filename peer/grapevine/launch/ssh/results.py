@@ -21,7 +21,7 @@ from grapevine.launch.ssh.transfer import CHECKPOINTS, SMALL_BYTES, Receiver, ch
 OUTSIDE: Final = "grapevine-outside"
 
 
-class Seen:
+class HostFiles:
     """Tracks the size and modification time of one host's files.
 
     Attributes:
@@ -53,7 +53,9 @@ class Results:
         self._links: set[Path] = set()  # those from hosts
         self._has_outside = False
 
-    async def bring(self, connection: Connection, seen: Seen, *, is_final: bool, lacking: str | None = None) -> None:
+    async def bring(
+        self, connection: Connection, seen: HostFiles, *, is_final: bool, lacking: str | None = None
+    ) -> None:
         """Fetch the new files of a host, and delete those that its script has deleted again. Raise OSError, Lost or Unusable.
 
         Args:

@@ -5,8 +5,8 @@ into the generator. So an algorithm needs no clock, socket or thread.
 
     effect                    answer
     Accumulate, FinishStep    Accumulated
-    ComputePart               Accumulated
-    AddUp                     BatchGradient, or MoreRows
+    ComputeShard               Accumulated
+    AllReduceGradient                     BatchGradient, or ExtraSamples
     Exchange, Gather, Reply   Inbox
     Publish                   Inbox, empty
     Both                      (Accumulated, Inbox)
@@ -46,11 +46,11 @@ class FinishStep:
 
 
 @dataclass(frozen=True, slots=True)
-class ComputePart:
+class ComputeShard:
     """Effect: compute the gradient of this peer's shard of a global batch.
 
     Shard sizes follow the peers' throughput (grapevine/protocols/shared_batches). The shard is empty if this peer is behind. After
-    `MoreRows`, it contains a straggler's samples.
+    `ExtraSamples`, it contains a straggler's samples.
 
     Attributes:
         position: The number of samples in the run before this batch.
@@ -61,7 +61,7 @@ class ComputePart:
     num_samples: int
 
 
-class AddUp(NamedTuple):
+class AllReduceGradient(NamedTuple):
     """Effect: all-reduce the peers' gradients of a global batch (grapevine/protocols/shared_batches).
 
     Attributes:
@@ -75,7 +75,7 @@ class AddUp(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BatchGradient:
-    """The result of `AddUp`: the gradient of the global batch, which is identical on all peers.
+    """The result of `AllReduceGradient`: the gradient of the global batch, which is identical on all peers.
 
     Attributes:
         gradient: [d] The weighted mean of the peers' gradients. Undefined if `weight` is 0.
@@ -89,8 +89,8 @@ class BatchGradient:
 
 
 @dataclass(frozen=True, slots=True)
-class MoreRows:
-    """An answer to `AddUp` that asks this peer to compute a straggler's samples with another `ComputePart`, and then repeat `AddUp`.
+class ExtraSamples:
+    """An answer to `AllReduceGradient`: compute a straggler's samples with another `ComputeShard`, then repeat the all-reduce.
 
     Attributes:
         keeps: Whether to accumulate onto the previous gradient. If False, other peers have taken over that gradient's samples.
@@ -201,7 +201,17 @@ class GetView:
 
 
 Effect: TypeAlias = (
-    Accumulate | FinishStep | ComputePart | AddUp | Exchange | Gather | Reply | Publish | Both | Either | GetView
+    Accumulate
+    | FinishStep
+    | ComputeShard
+    | AllReduceGradient
+    | Exchange
+    | Gather
+    | Reply
+    | Publish
+    | Both
+    | Either
+    | GetView
 )
 
 
@@ -273,7 +283,7 @@ class Inbox(NamedTuple):
     lost: Mapping[int, str] = MappingProxyType({})
 
 
-Answer: TypeAlias = Accumulated | BatchGradient | MoreRows | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View
+Answer: TypeAlias = Accumulated | BatchGradient | ExtraSamples | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View
 
 T = TypeVar("T")
 #: A part of a round: it yields effects, gets their answers, and returns a T.

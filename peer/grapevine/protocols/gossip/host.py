@@ -27,10 +27,10 @@ from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.protocols.gossip.effects import (
     Accumulate,
     Accumulated,
-    AddUp,
+    AllReduceGradient,
     Answer,
     Both,
-    ComputePart,
+    ComputeShard,
     Effect,
     Either,
     EitherAnswer,
@@ -114,9 +114,9 @@ class CatchUp:
     sources: Sequence[int]
 
 
-#: Effects of other protocols, which the driver executes directly. Its result is passed to the algorithm. For `ComputePart`, it may return
+#: Effects of other protocols, which the driver executes directly. Its result is passed to the algorithm. For `ComputeShard`, it may return
 #: None instead, which makes the trainer compute the shard as its next batch.
-Delegated: TypeAlias = Publish | ComputePart | AddUp
+Delegated: TypeAlias = Publish | ComputeShard | AllReduceGradient
 Wait: TypeAlias = WaitForChange | WaitForExchanges
 Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
 T = TypeVar("T")
@@ -276,7 +276,7 @@ class RoundInterpreter:
             self.mixing += self._now - started
             if isinstance(step, Update):
                 break
-            answer = yield from self._run_forward(step)
+            answer = yield from self._execute(step)
         self.gradients = None
         if step.dropped:
             self._driver.revoke(step.dropped, "dropped")
@@ -292,7 +292,7 @@ class RoundInterpreter:
             self._driver.update_view()
         return RoundReport.of(plan, step, coordination, timing, algorithm.state)
 
-    def _run_forward(self, effect: Effect) -> Actions[Answer | None]:
+    def _execute(self, effect: Effect) -> Actions[Answer | None]:
         """Return the actions for an effect. Their result is the answer for the algorithm."""
         if isinstance(effect, Exchange):
             return self._finish_exchanges(self.exchanger.open(effect))
@@ -318,12 +318,12 @@ class RoundInterpreter:
         started = self._now
         result = yield effect
         seconds = self._now - started
-        if isinstance(effect, AddUp):
+        if isinstance(effect, AllReduceGradient):
             self.exchanging += seconds
-        elif isinstance(effect, ComputePart):
+        elif isinstance(effect, ComputeShard):
             self.computing += seconds
             self.accumulating += seconds
-            num_before = 0 if self.gradients is None else self.gradients.num_samples  # before `MoreRows`
+            num_before = 0 if self.gradients is None else self.gradients.num_samples  # before `ExtraSamples`
             result = result or (yield from self._accumulate(Accumulate()))
             self.gradients = result._replace(num_samples=num_before + result.num_samples)
         answer: Answer = result

@@ -21,7 +21,7 @@ from grapevine.protocols.shared_batches.messages import (
     Plan,
 )
 from grapevine.protocols.shared_batches.rules import MAX_MISSED
-from grapevine.protocols.shared_batches.sums import Sums
+from grapevine.protocols.shared_batches.sums import AllReduceResults
 
 #: Results that the loop has not asked for yet take at most this many bytes.
 MAX_KEPT_BYTES: Final = 1 << 29
@@ -57,7 +57,7 @@ class Replica:
         self.origin: Origin | None = None
         self.plan: Plan | None = None
         self.kept: deque[Done] = deque()
-        self.sums = Sums()
+        self.sums = AllReduceResults()
         self.donor: int | None = None
         self.is_final = self.needs_hold = False
         self._copied: Origin | None = None  # the state that is being copied

@@ -10,7 +10,7 @@ from grapevine.protocols.shared_batches.messages import (
 )
 
 
-class Sums:
+class AllReduceResults:
     """Matches all-reduce results with the leader's `Done` messages.
 
     Attributes:

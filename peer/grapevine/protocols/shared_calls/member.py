@@ -1,4 +1,4 @@
-"""The protocol state peer of one peer. It answers its script's requests from the log, or forwards them to the leader.
+"""The protocol state machine of one peer. It answers its script's requests from the log, or forwards them to the leader.
 
 A host's first peer is its primary, whose output the user sees. Additional peers are secondaries. A donor is a peer that sends its training
 state to a peer with stale weights.

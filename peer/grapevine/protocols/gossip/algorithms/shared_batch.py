@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.gossip.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, ScheduleOptions, Update
-from grapevine.protocols.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
+from grapevine.protocols.gossip.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, build
 
 
@@ -42,13 +42,13 @@ class SharedBatch(Algorithm):
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         state = self.state
-        done: Accumulated = yield ComputePart(self.position, state.batch_size)
+        done: Accumulated = yield ComputeShard(self.position, state.batch_size)
         gradient, num_computed = self._mean_gradient(done), done.num_samples
-        batch: BatchGradient | MoreRows
-        while isinstance(batch := (yield AddUp(gradient, self._weight(done.num_samples))), MoreRows):
+        batch: BatchGradient | ExtraSamples
+        while isinstance(batch := (yield AllReduceGradient(gradient, self._weight(done.num_samples))), ExtraSamples):
             done = done if batch.keeps else done.without_samples()
             total = gradient * done.num_samples  # in new memory, because the trainer reuses its own
-            more: Accumulated = yield ComputePart(self.position, state.batch_size)
+            more: Accumulated = yield ComputeShard(self.position, state.batch_size)
             if more.num_samples:
                 total.add_(more.grad_sum)
                 done = more._replace(

@@ -46,7 +46,7 @@ class EndedStep(NamedTuple):
     exchanging: float
 
 
-class RestingMachines:
+class IdlePeers:
     """Tracks the idle peers for the leader on the peer `slot`.
 
     Args:

@@ -8,7 +8,7 @@ from typing import Final
 
 from grapevine.allreduce.contribution import optimizer_of
 from grapevine.protocols.shared_batches.leading.holds import Holds
-from grapevine.protocols.shared_batches.leading.resting import RestingMachines
+from grapevine.protocols.shared_batches.leading.resting import IdlePeers
 from grapevine.protocols.shared_batches.leading.speeds import Speeds
 from grapevine.protocols.shared_batches.messages import (
     Dropped,
@@ -25,7 +25,7 @@ MAX_ALTERNATING: Final = 8
 OTHER_MODEL: Final = "the other peers train a different model; run the same script on all hosts"
 
 
-class Machine:
+class PeerRecord:
     """The leader's record of one peer.
 
     Args:
@@ -56,12 +56,10 @@ class Roster:
     """
 
     def __init__(self, slot: int, rules: Rules, send: Callable[[int, Message], object]) -> None:
-        self.machines: dict[int, Machine] = {}
+        self.machines: dict[int, PeerRecord] = {}
         self.pending: dict[int, Join] = {}
         self.expected: set[int] = set()
-        self.resting = RestingMachines(
-            slot, self.machines, send, can_rest=rules.can_rest, short_seconds=rules.short_seconds
-        )
+        self.resting = IdlePeers(slot, self.machines, send, can_rest=rules.can_rest, short_seconds=rules.short_seconds)
         self.speeds = Speeds()
         self.holds = Holds()
         self._send = send
@@ -99,7 +97,7 @@ class Roster:
         if slot not in self.machines:
             if self.resting.admit(slot):
                 self.speeds.limit(slot, self.machines)
-            self.machines[slot] = Machine(is_awaited=is_awaited)
+            self.machines[slot] = PeerRecord(is_awaited=is_awaited)
 
     def stop_awaiting(self, slot: int) -> None:
         if slot in self.machines:
