@@ -318,7 +318,7 @@ def _has_common_order(config: Config) -> bool:
 
 
 def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> SampleStream:
-    """Return the order in which a peer uses its samples. shares: the training data of each peer."""
+    """Return the order in which a peer reads its samples, given all peers' data shards (`shares`)."""
     if _has_common_order(config):
         return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, stride=config.step_samples)
     return SampleStream(shares[peer], config.seed, peer, config.chunk_samples)
@@ -355,8 +355,10 @@ def make_accumulator(config: Config, start: Tensor, optimizer: Callable[[Tensor]
 
 
 def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor) -> MasterOptimizer:
-    """Return the optimizer of a peer. params [d]: the parameters, in the order of `model`. Raise TaskError, or ConfigError if the algorithm
-    does not work with this optimizer."""
+    """Return a peer's optimizer for `params`, the flattened parameters of `model`.
+
+    Raise TaskError, or ConfigError if the algorithm does not support this optimizer.
+    """
     made = MasterOptimizer(task, model.layout, params, config.optimizer, config.lr, planned_samples(config))
     scales_gradients = isinstance(config.method, AsyncSGDOptions) and config.method.staleness_aware_lr
     if scales_gradients and not made.scales_with_gradient:

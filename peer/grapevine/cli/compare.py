@@ -41,7 +41,7 @@ def run_comparison(
     resume: bool,
     out: Path,
 ) -> None:
-    """The arguments are the options of the command. Raise Fatal or ConfigError."""
+    """Validate the options of `grapevine compare`, execute its runs, and report the results. Raise Fatal or ConfigError."""
     for option, given, valid in (
         ("algorithm", algorithms, choices("algorithm")),
         ("closing", closings, choices("closing")),
@@ -78,8 +78,7 @@ def run_comparison(
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """A context in which SIGTERM raises KeyboardInterrupt, as Ctrl-C does. If it arrives in pydantic, which raises its own exception
-    instead, this is converted."""
+    """Make SIGTERM and Ctrl-C raise KeyboardInterrupt, even if a library such as pydantic wraps it in its own exception."""
     received = False
 
     def interrupt(sign: int, frame: FrameType | None) -> NoReturn:
@@ -142,7 +141,7 @@ class _Progress:
         self._shown.close()
 
     def add_log_line(self, cell: Cell, entry: Mapping[str, Any]) -> None:
-        """Update the view with a line from the log of the current run. cell: identifies this run."""
+        """Update the live view with a log entry of the run `cell`."""
         if cell != self._cell:
             self._cell = cell
             self._watch.reset()

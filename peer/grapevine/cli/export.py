@@ -95,7 +95,7 @@ def _shares_batches(snapshot: Snapshot) -> bool:
 async def export_running(
     address: str, keyrings: Sequence[Keyring], path: Path, console: Console, task: str | None = None
 ) -> None:
-    """Write the mean model of a running cluster to a file. address: the address of any peer of the cluster. Raise ConfigError and Fatal."""
+    """Write the mean model of a running cluster to a file, given the address of any peer. Raise ConfigError or Fatal."""
     crawl, mean, reporter = Crawl(address, keyrings, timeout=5.0), Mean(task), Reporter(console)
     try:
         await crawl.refresh()

@@ -83,8 +83,13 @@ def join(
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:
-    """Print instructions for a new host that joins the run of the peer at this address. chosen: the secret or the certificates that the
-    user chose, or None. Raise Fatal or ConfigError."""
+    """Print instructions for joining a run from a new host. Raise Fatal or ConfigError.
+
+    Args:
+        address: The address of any peer of the run.
+        chosen: The secret or certificates that the user specified, or None.
+        console: Where to print.
+    """
     check_address(address)
     keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
     if not invitation.empty_slots:

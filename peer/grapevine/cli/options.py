@@ -52,7 +52,7 @@ NO = "no_"
 
 
 def switch(name: str, text: str, **shown: Any) -> Any:
-    """Return an option without a value. text: its description."""
+    """Return a boolean flag with the help text `text`."""
     return typer.Option(name, metavar="", help=text, **shown)
 
 
@@ -103,7 +103,7 @@ def with_options(names: Collection[str], **always: object) -> Callable[[Callable
 
 
 class Help(NamedTuple):
-    """How a command shows an option. text: its description, which may contain "(default: ...)"."""
+    """The help entry of an option. Its `text` may contain "(default: ...)"."""
 
     text: str
     panel: str | None
@@ -157,7 +157,7 @@ def _defaults_of(task: str) -> Mapping[str, object]:
 
 
 def _set_error_format(given: Mapping[str, object]) -> None:
-    """From now on, report errors in the log format that the user chose. given: the options that the user set."""
+    """Report all later errors in the log format that the `given` options select."""
     if given.get("log_format") == "json":
         configure_logs("json", "warning")
 
@@ -218,8 +218,7 @@ def _removed() -> list[inspect.Parameter]:
 
 
 def described(name: str, left_out: Collection[str] = ()) -> str:
-    """Return the description of an option, with its possible values. If only some algorithms or topologies have the option, it names
-    them. left_out: algorithms that it must not name."""
+    """Return an option's help text, with its valid values and the algorithms or topologies that it applies to, except `left_out`."""
     text = DEFAULT.sub("", declared(name).description or "").removesuffix(ALIKE)
     names = choices(name)
     if not all(choice in text for choice in names):

@@ -42,10 +42,16 @@ def run_standalone(config: Config, console: Console) -> None:
 
 
 async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[], None] = lambda: None) -> None:
-    """Run a peer until it reaches a limit or the target loss, or receives a signal. Write its report and its model, also after an error.
-    Raise Fatal or ConfigError, and KeyboardInterrupt if the user interrupts the peer while it still loads its data.
+    """Run a peer until it reaches a limit or the target loss, or receives a signal. Write its report and model, even after an error.
 
-    on_listening: called when the peer accepts connections; then its options are valid."""
+    Args:
+        on_listening: Called once the options are validated and the peer accepts connections.
+
+    Raises:
+        ConfigError: If an option is invalid.
+        Fatal: If the run fails.
+        KeyboardInterrupt: If the user interrupts the peer while it loads its data.
+    """
     configure_logs(slot.config.log_format, slot.config.log_level, slot.config.peer)
     check_tracing(slot.config)
     check_tracker(slot.config)

@@ -43,7 +43,7 @@ def template() -> str:
 
 
 def write_template(path: Path, *, force: bool) -> None:
-    """Write the config file. force: overwrite an existing file. Raise ConfigError if the file exists already or can't be written."""
+    """Write the config file. Raise ConfigError if it can't be written, or if it exists and `force` is false."""
     try:
         with path.open("w" if force else "x") as file:
             file.write(template())

@@ -50,7 +50,13 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class CellResult:
-    """report: see docs/reference/report.md. theory: the speed that the run should have, see theory.py."""
+    """The result of one run of a comparison.
+
+    Attributes:
+        cell: Identifies the run.
+        report: Its measurements; see docs/reference/report.md.
+        theory: Its predicted throughput; see theory.py.
+    """
 
     cell: Cell
     report: Mapping[str, Any]

@@ -70,8 +70,11 @@ _RC: dict[Any, Any] = {
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Method:
-    """The runs of one algorithm with one closing policy in one scenario, and the style in which they are drawn. typical: the run whose time
-    to the target is the median; some plots show only this run."""
+    """The runs of one algorithm and closing policy in one scenario, with their plot style.
+
+    Attributes:
+        typical: The run with the median time to the target. Some plots show only this run.
+    """
 
     label: str
     algorithm: str
@@ -95,20 +98,20 @@ def style(name: str) -> Iterator[None]:
 
 
 def make_figure(height_points: float) -> Figure:
-    """Return an empty figure, which has the same width as all plots. height_points: its height in points (1/72 inch)."""
+    """Return an empty figure with the common width and the given height in points (1/72 inch)."""
     figure = Figure(figsize=(WIDTH_POINTS / 72, height_points / 72))
     FigureCanvasAgg(figure)
     return figure
 
 
 def place(figure: Figure, left: float, top: float, width: float, height: float) -> Axes:
-    """Add axes to a figure. left, top: the distances of the axes from the left and from the top of the figure. All sizes are in points."""
+    """Add axes to a figure. All sizes are in points, measured from the figure's top left corner."""
     full = figure.get_figheight() * 72
     return figure.add_axes((left / WIDTH_POINTS, 1 - (top + height) / full, width / WIDTH_POINTS, height / full))
 
 
 def heading(figure: Figure, text: str, top: float = 4.0, left: float = 2.0, *, bold: bool = True) -> None:
-    """Add a line of text to a figure. top, left: the distances from the top and from the left of the figure, in points."""
+    """Add a line of text, at a position in points from the figure's top left corner."""
     full = figure.get_figheight() * 72
     figure.text(
         left / WIDTH_POINTS,
@@ -122,7 +125,7 @@ def heading(figure: Figure, text: str, top: float = 4.0, left: float = 2.0, *, b
 
 
 def beside(axes: Axes, left: float, y: float, text: str, **style: Any) -> None:
-    """Write a text beside the axes. left: its distance from their left edge, in points. y: in the units of the data."""
+    """Add text beside the axes, `left` points from their left edge and at `y` in data coordinates."""
     where: dict[str, Any] = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points", "va": "center"}
     axes.annotate(text, (0, y), (left, 0), **where, **{"fontsize": FONT_SIZE - 0.5, **style})
 
@@ -134,7 +137,7 @@ def number_axis(axes: Axes) -> None:
 
 
 def short(scenario: str) -> str:
-    """Return the name of a scenario for headings. scenario: a name or the path of a file."""
+    """Return the heading for a scenario, given its name or path."""
     return clean(Path(scenario).stem or scenario, 40)
 
 
@@ -156,8 +159,12 @@ def save(figure: Figure, name: str, folder: Path) -> tuple[list[Path], str]:
 
 
 def inline(svg: str, name: str, description: str) -> str:
-    """Return an SVG file as a part of an HTML page: with ids that begin with `name`, with CSS variables for colours, and without size and
-    background. description: the text for screen readers, already escaped."""
+    """Convert an SVG file to inline HTML, with CSS variables for its colours, and without a fixed size or background.
+
+    Args:
+        name: The prefix for its element ids.
+        description: The text for screen readers, already escaped.
+    """
     svg = svg[svg.index("<svg") :]
     svg = re.sub(r"<style.*?</style>", "", svg, flags=re.DOTALL)
     svg = re.sub(r'\bid="', f'id="{name}-', svg)

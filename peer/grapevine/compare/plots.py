@@ -49,7 +49,12 @@ MAX_BARS = 8
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """A plot that has been written to files. kind: a key of `DRAW`, or "time". scenario: None if it shows all."""
+    """A saved plot.
+
+    Attributes:
+        kind: A key of `DRAW`, or "time".
+        scenario: The scenario that it shows, or None for all.
+    """
 
     kind: str
     name: str
@@ -89,7 +94,7 @@ def write_plots(results: Sequence[CellResult], folder: Path) -> list[Plot]:
 
 
 def _method(runs: Sequence[CellResult], number: int) -> Method:
-    """Return the runs of a method with their style. number: the number of the algorithm, which determines its colour and its marker."""
+    """Return the runs of a method with their plot style. The algorithm's index, `number`, selects the colour and marker."""
     cell = runs[0].cell
     return Method(
         label=drawing.clean(cell.label, 26),
@@ -133,7 +138,7 @@ def _points(result: CellResult, x: str, y: str) -> list[tuple[float, float]]:
 
 
 def curves(x: str, y: str, x_title: str, y_title: str, scenario: str, methods: Sequence[Method]) -> Figure | None:
-    """Draw a plot with a curve for each run. x, y: the fields of the report that are drawn, such as "seconds" and "loss"."""
+    """Plot the report field `y` against `x` for each run, for example "loss" against "seconds"."""
     points = {id(run): _points(run, x, y) for method in methods for run in method.runs}
     drawn = [method for method in methods if points[id(method.typical)]]
     if not drawn:

@@ -223,7 +223,7 @@ def _time_section(summaries: Sequence[Summary]) -> list[Markup]:
 def _table(
     summaries: Sequence[Summary], lines: Sequence[Sequence[Entry]], described: Callable[[Summary], str]
 ) -> Markup:
-    """Return an HTML table. described: returns the text beside the name of a scenario."""
+    """Return an HTML table. The callback `described` supplies the text beside each scenario's name."""
     names = ("method", *(each.title for line in lines[:1] for each in line))
     rows: list[Markup] = []
     before = None

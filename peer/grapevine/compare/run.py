@@ -47,7 +47,7 @@ _IRRELEVANT = {*_SET_HERE, "tracing"}
 
 
 def config_of(cell: Cell, base: Config) -> Config:
-    """Return the config of one run, without options that have no effect in it. base: the options of the user. Raise ConfigError."""
+    """Return the config of one run: the user's options (`base`), without those that have no effect in it. Raise ConfigError."""
     values = _values(cell, base)
     misplaced = validated(values).misplaced()
     return validated({name: value for name, value in values.items() if name not in misplaced})
@@ -107,9 +107,10 @@ def command_line(config: Config) -> list[str]:
 
 
 def run_processes(config: Config, on_log: Callable[[Mapping[str, Any]], None] = lambda entry: None) -> dict[str, Any]:
-    """Run `grapevine up`, and return its report, which contains the error of a failed training. Raise Fatal if it fails before that.
+    """Run `grapevine up`, pass each log entry to `on_log`, and return the report.
 
-    on_log: called with each log entry of the run."""
+    An error during training is recorded in the report. An earlier error raises Fatal.
+    """
     with tempfile.TemporaryDirectory(prefix="grapevine-compare-") as folder:
         report = Path(folder) / "report.json"
         outputs = ["--log-format", "json", "--report", str(report), "--save", "none"]
@@ -163,11 +164,18 @@ def run_cells(
     on_result: Callable[[CellResult], None],
     on_log: Callable[[Cell, Mapping[str, Any]], None] = lambda cell, entry: None,
 ) -> list[CellResult]:
-    """Execute the runs whose results are not in the folder yet, and write each result to it at once. Return the results of all runs, in
-    the order of `cells`. Raise Fatal if a run fails before training.
+    """Execute the runs that have no result in `folder` yet, and save each result immediately.
 
-    on_result: called with each result, first with those that were already in the folder. on_log: called with each log entry of real
-    runs."""
+    Args:
+        on_result: Called with each result, starting with those that were already saved.
+        on_log: Called with each log entry of a run on real processes.
+
+    Returns:
+        The results of all runs, in the order of `cells`.
+
+    Raises:
+        Fatal: If a run fails before training.
+    """
     results: dict[Cell, CellResult] = {}
     for cell in cells:
         if (kept := load(cell, folder)) is not None:

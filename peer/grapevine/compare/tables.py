@@ -49,20 +49,27 @@ COLUMNS = (*_CELL, "simulated", *_OF_REPORT, *_OF_THEORY)
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The results of one method in one scenario: the medians over its runs, which have different seeds. Unknown values are None.
+    """The results of one method in one scenario, as medians over its seeds. Unknown values are None.
 
-    Below, "barrier" means the same algorithm with the closing policy `barrier`, with which the method is compared.
+    The baseline is the same algorithm with the closing policy `barrier`. A run that missed the target loss counts as infinitely long,
+    and an infinite time is stored as None.
 
-    - reached, failed: how many runs reached the target loss, and how many ended with an error.
-    - seconds, least, most: the median, shortest and longest time to the target. A run that missed the target counts as infinitely long;
-      infinity is None.
-    - speed_up: the median time of barrier / seconds. If barrier missed the target, the length of its runs is used instead. Then the value
-      is a lower bound, and at_least is True.
-    - rate: samples per second. rate_gain: rate / rate of barrier. expected_speed_up: the rate_gain that theory predicts (theory.py).
-    - samples_needed: samples until the target / samples until the target with barrier. It shows the cost of outdated gradients and skipped
-      work: speed_up = rate_gain / samples_needed. It is None if the method or barrier missed the target.
-    - computing_fraction, waiting_fraction, exchanging_fraction: the shares of the training time in which the peers compute gradients, wait,
-      and exchange data. Their sum is 1.
+    Attributes:
+        reached: The number of runs that reached the target loss.
+        failed: The number of runs that ended with an error.
+        seconds: The median time to the target.
+        least: The shortest time to the target.
+        most: The longest time to the target.
+        speed_up: The baseline's time divided by `seconds`. It equals `rate_gain / samples_needed`.
+        at_least: Whether `speed_up` is a lower bound, because the baseline missed the target and its run time was used.
+        rate: The throughput in samples per second.
+        rate_gain: The throughput relative to the baseline.
+        expected_speed_up: The `rate_gain` that theory.py predicts.
+        samples_needed: The samples to the target relative to the baseline, which shows the cost of stale gradients and skipped work.
+            None if either missed the target.
+        computing_fraction: The fraction of the training time spent computing gradients. The three fractions sum to 1.
+        waiting_fraction: The fraction spent waiting for peers.
+        exchanging_fraction: The fraction spent communicating.
     """
 
     scenario: str
@@ -146,11 +153,13 @@ def summarise(results: Sequence[CellResult]) -> list[Summary]:
 class Finding:
     """The fastest methods of one scenario.
 
-    - seconds: the shortest median time to the target.
-    - winners: the methods that need at most TIE times this time, the fastest first. others: the number of the other methods.
-    - reference: the fastest method with the closing policy `barrier`, None if the comparison has none.
-    - factor: the time of the reference / seconds. If no method with `barrier` reached the target, the length of their shortest run is used
-      instead. Then factor is a lower bound, and at_least is True.
+    Attributes:
+        seconds: The shortest median time to the target.
+        winners: The methods within a factor of `TIE` of this time, fastest first.
+        others: The number of other methods.
+        reference: The fastest method with the closing policy `barrier`, or None.
+        factor: The reference's time divided by `seconds`.
+        at_least: Whether `factor` is a lower bound, because no `barrier` method reached the target and their shortest run was used.
     """
 
     scenario: str
@@ -163,7 +172,7 @@ class Finding:
 
 
 def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[CellResult]]) -> Finding | None:
-    """Return the fastest methods of a scenario, None if no method reached the target. methods: an entry of `grouped`."""
+    """Return the fastest methods in one scenario's entry of `grouped`, or None if none reached the target."""
     medians = {method: median_seconds(runs) for method, runs in methods.items()}
     soonest = min(medians.values())
     if not math.isfinite(soonest):
@@ -289,7 +298,7 @@ def _metrics(runs: Sequence[CellResult]) -> dict[str, float]:
 
 
 def seconds_text(seconds: float | None) -> str:
-    """Return the time until the target loss was reached, as text with a unit. seconds: None if the target was not reached."""
+    """Format the time to the target loss, where None means that the target was missed."""
     return "not reached" if seconds is None else f"{format_number(seconds)} s"
 
 
@@ -351,7 +360,14 @@ def _spread_text(entry: Summary) -> str:
 
 
 class Entry(NamedTuple):
-    """What a table has in one cell. title: that of the column. note: a small text below it, and mark: its class, both only on the page."""
+    """One cell of a table.
+
+    Attributes:
+        title: The column heading.
+        text: The formatted value.
+        note: Small print below the value, on the HTML page only.
+        mark: The style class of the cell.
+    """
 
     title: str
     text: str
@@ -421,7 +437,7 @@ def time_table(results: Sequence[CellResult]) -> Table:
 
 
 def _table(entries: Sequence[Summary], lines: Sequence[Sequence[Entry]], *, has_ceiling: bool = False) -> Table:
-    """Return a table with a line for each method. has_ceiling: whether it also has the ceiling of each scenario (theory.py)."""
+    """Return a table with one row per method. With `has_ceiling`, include each scenario's maximum throughput (theory.py)."""
     table = Table(box=None, padding=(0, 1, 0, 0), header_style="dim")
     table.add_column("", no_wrap=True)
     for title, *_ in lines[0]:

@@ -30,8 +30,11 @@ from grapevine.training.stragglers import Draw, Pause, Slowness
 
 
 def theory(config: Config, report: Mapping[str, Any], default_chunk_seconds: float = 0.0) -> dict[str, float | None]:
-    """Return the speed that a run should have in theory, and its measured samples per second. A value is None if no formula applies, or if
-    it is not known how long a chunk takes. default_chunk_seconds: this time if the config does not have it; 0: unknown."""
+    """Return a run's predicted and measured throughput. A value is None if no formula applies or the micro-batch time is unknown.
+
+    Args:
+        default_chunk_seconds: The time per micro-batch if the config sets none. 0 means unknown.
+    """
     scenario = make_scenario(config)
     nominal = nominal_chunk_seconds(config, scenario) or default_chunk_seconds
     peers = make_stragglers(config, scenario)
@@ -54,7 +57,7 @@ def theory(config: Config, report: Mapping[str, Any], default_chunk_seconds: flo
 
 
 def own_rate(slow: Slowness, nominal: float, chunk_samples: int, wall_seconds: float) -> float:
-    """Return the samples per second of a peer that never waits. nominal: the seconds for a chunk at normal speed."""
+    """Return the samples per second of a peer that never waits, if a micro-batch takes `nominal` seconds at normal speed."""
     if slow.trace is not None:
         nominal = sum(slow.trace.seconds) / len(slow.trace.seconds)
     rate = chunk_samples / (nominal * slow.constant)

@@ -21,10 +21,14 @@ TIMEOUT_SECONDS: Final = 1.0
 
 
 class CellWatch:
-    """Observes the current run of a comparison while the context is active. curve: the loss of the mean model over time, from the log of
-    the run. rows: the rows of the table of its peers.
+    """A context manager that monitors the current run of a comparison.
 
-    A separate thread with its own event loop requests the status of the peers, because the main thread waits for the log."""
+    A separate thread with its own event loop polls the peers, because the main thread blocks on the run's log.
+
+    Attributes:
+        curve: The loss of the mean model over time, from the log.
+        rows: The rows of the table of peers.
+    """
 
     def __init__(self) -> None:
         self.curve: list[Observation] = []

@@ -406,9 +406,11 @@ class Config(BaseModel):
         return {name for part in (self, *self._choice_values.values()) for name in type(part).model_fields}
 
     def misplaced(self, strict: Collection[str] = ()) -> dict[str, str]:
-        """Return an error message for each option that the user set, but that has no effect with the chosen algorithm, and so on.
+        """Return an error message for each option that the user set, but that the chosen algorithm, topology, policy or partition ignores.
 
-        strict: the options for which even the default value is an error."""
+        Args:
+            strict: The options for which even the default value is an error.
+        """
         sentences = {}
         for name, value in self._misplaced.items():
             if name not in strict and CHOICE_OPTIONS[name].is_default(value):
@@ -425,7 +427,7 @@ class Config(BaseModel):
 
     @property
     def step_samples(self) -> int:
-        """The number of samples of a full batch. If all peers share their batches, it is the number of samples of all peers for a step."""
+        """The batch size of one optimizer step: the global batch size with shared-batch, otherwise that of one peer."""
         is_larger = isinstance(self.method, SharedBatchOptions) and self.method.whole_batches
         return self.batch_size * (self.peers if is_larger else 1)
 
@@ -447,14 +449,18 @@ class Config(BaseModel):
 
     @property
     def round_chunks(self) -> int:
-        """The number of chunks that a peer computes in a full round: the chunks of a batch times the local steps. If all peers share their
-        batches, each computes its shard in one pass."""
+        """The micro-batches per peer in a full round, including all local steps. With shared-batch, a shard is one micro-batch."""
         return 1 if self.method.shares_batches else self.local_steps * self.chunks
 
 
 @dataclass(frozen=True, slots=True)
 class ChoiceOption:
-    """An option that exists only with some values of the option `choice`, such as --base-k. fields: its declaration for each value."""
+    """An option that applies only to some values of another option, such as --base-k for `--topology base`.
+
+    Attributes:
+        choice: The name of the other option.
+        fields: The declaration of this option for each of these values.
+    """
 
     choice: str
     fields: dict[str, FieldInfo] = field(default_factory=dict)
@@ -466,9 +472,10 @@ class ChoiceOption:
 
 
 def default_algorithm(given: Mapping[str, object]) -> str:
-    """Return the algorithm of a run whose user has not chosen one. given: the options that the user has set.
+    """Return the default algorithm: the first of `shared-batch`, `relay` and `dpsgd` that supports the `given` options.
 
-    It is the first of `shared-batch`, `relay` and `dpsgd` that has these options. The other two are the defaults of earlier versions."""
+    The last two were the defaults of earlier versions.
+    """
     topology = given.get("topology", "complete")
     needs_rounds = (
         given.get("closing", "none") != "none"
@@ -505,7 +512,7 @@ def declared(name: str) -> FieldInfo:
 
 
 def joined(names: Iterable[str], last_word: str = "and") -> str:
-    """Return the names as part of a sentence, as in "a, b and c". last_word: "and" or "or"."""
+    """Join names to a phrase such as "a, b and c", with `last_word` as the conjunction."""
     *rest, last = names
     return f"{', '.join(rest)} {last_word} {last}" if rest else last
 
@@ -533,7 +540,7 @@ def validated(values: Mapping[str, object]) -> Config:
 
 
 def message_of(error: Mapping[str, Any]) -> str:
-    """Return what is wrong with a value from a file or an option. error: one of the errors that pydantic found."""
+    """Convert a pydantic validation error to a message for the user."""
     return str(error["msg"]).removeprefix("Value error, ").replace("a valid tuple", "a list")
 
 

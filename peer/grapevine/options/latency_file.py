@@ -32,9 +32,11 @@ log = logging.getLogger("grapevine.scenario")
 
 
 def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArray[np.float64]:
-    """Return the seconds from peer i (row) to peer j (column), with shape [n, n]. Raise OSError, NotText, or ConfigError with the line.
+    """Return the [n, n] latencies in seconds from peer i (row) to peer j (column). Raise OSError, NotText or ConfigError.
 
-    unit: the unit of the numbers, a key of UNITS. None: the unit that is written above the table, or else seconds."""
+    Args:
+        unit: A key of `UNITS`. If None, use the unit in the table's header, or else seconds.
+    """
     names, rows = _split(read_table(path), num_peers)
     rows = _without_names(path, names, rows, num_peers)
     for i, row in enumerate(rows):
@@ -78,7 +80,7 @@ def _split(rows: list[TableRow], num_peers: int) -> tuple[list[TableRow], list[T
 
 
 def _without_names(path: Path, above: Sequence[TableRow], rows: Sequence[TableRow], num_peers: int) -> list[TableRow]:
-    """Return the rows without their names, and with the columns in the order of the rows. above: the rows above them."""
+    """Strip the row labels, and reorder the columns to match the rows, using the header rows `above`."""
     if rows and _any_number([row.cells[0] for row in rows]) and not _any_number([row.cells[-1] for row in rows]):
         # the names are in the last column
         above, rows = ([TableRow(line, [*cells[-1:], *cells[:-1]]) for line, cells in part] for part in (above, rows))

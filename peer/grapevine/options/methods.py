@@ -43,7 +43,7 @@ class Options(BaseModel):
 
     @classmethod
     def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        """Return `defaults`, which may depend on the options that the user set. given: these options, before their validation."""
+        """Return this algorithm's defaults for common options. They may depend on the `given` options, which are not validated yet."""
         return cls.defaults
 
     @property

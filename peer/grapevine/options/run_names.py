@@ -10,7 +10,12 @@ import re
 
 
 def run_id(name: str | None, script: str, seed: int) -> str:
-    """Return the id of a new run. name: that of `--run`. script: a path, module or command."""
+    """Return the id of a new run.
+
+    Args:
+        name: The value of `--run`.
+        script: The path, module or command that names the run by default.
+    """
     if name is not None:
         return f"{name}#{seed:08x}"
     stem = re.sub(r"[^\w.-]+", "_", os.path.basename(script).removesuffix(".py"))[:40]

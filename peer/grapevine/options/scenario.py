@@ -55,7 +55,7 @@ SLOWEST = 10_000
 
 
 def seconds(value: object) -> object:
-    """Convert a time to seconds. value: a number of seconds, or text with the unit us, ms, s or m, as in "40ms"."""
+    """Convert a duration to seconds. It is a number of seconds, or a string with the unit us, ms, s or m, such as "40ms"."""
     if isinstance(value, str):
         found = re.fullmatch(r"\s*(-?\d+\.?\d*|-?\.\d+)\s*(us|ms|s|m|)\s*", value, re.ASCII)
         if not found:
@@ -65,7 +65,7 @@ def seconds(value: object) -> object:
 
 
 def rate(value: object) -> object:
-    """Convert a data rate to bytes per second. value: a number of bytes per second, or text with a unit, as in "100Mbit/s"."""
+    """Convert a bandwidth to bytes per second. It is a number in that unit, or a string such as "100Mbit/s"."""
     if isinstance(value, str):
         found = re.fullmatch(r"\s*(-?\d+\.?\d*)\s*(\S+)\s*", value, re.ASCII)
         if not found or found[2] not in _RATES:
@@ -146,10 +146,11 @@ class ScenarioFile:
         return ConfigError(f"{self.file}, line {self._line(path)}: {message}")
 
     def _line(self, path: tuple[int | str, ...]) -> int:
-        """Return the number of the line in the scenario file that sets a field. path: where the field is, as in ("crash", 1, "peer") for
-        the field `peer` of the second table `crash`.
+        """Return the number of the line that sets a field, or else that of its table's header, or 1.
 
-        If no line sets the field, return the line with the header of its table, or 1."""
+        Args:
+            path: The location of the field, such as ("crash", 1, "peer") for `peer` in the second `crash` table.
+        """
         names = [part for part in path if isinstance(part, str)]
         which = next((part for part in path if isinstance(part, int)), 0)
         table, wanted, at, seen = "", names[0] if len(names) > 1 else "", 1, 0
@@ -209,7 +210,7 @@ def spec_error(name: str, spec: str, message: str) -> ConfigError:
 
 
 def _beside(folder: Path, spec: str) -> str:
-    """Return an entry of the field `straggler`. If it names a file relative to the folder of the scenario, it gets the whole path."""
+    """Resolve the file in a `straggler` entry, if it has one, relative to the scenario's folder."""
     named = re.fullmatch(r"\s*([^=]*)=\s*trace:(.+)", spec)
     return f"{named[1]}=trace:{folder / named[2].strip()}" if named else spec
 
@@ -280,7 +281,7 @@ def _validated(values: Mapping[str, object], source: ScenarioFile) -> Scenario:
 
 
 def _unknown(path: tuple[int | str, ...], value: object) -> str:
-    """Return the error message for a field that does not exist at this place. path: where it is. value: its value."""
+    """Return the error message for an unknown field at `path`."""
     name = str(path[-1])
     if len(path) == 1 and name in Network.model_fields:
         return f"{name!r} describes the network; write it below a line [network]"

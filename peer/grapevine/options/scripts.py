@@ -98,9 +98,12 @@ def why_not(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ScriptOptions:
-    """The checked options of a script, before the size of its cluster is known.
+    """The validated options of a script, before the size of its cluster is known.
 
-    given: what the user has set, as JSON values. implied: the algorithm, and the defaults that follow from `given`."""
+    Attributes:
+        given: The options that the user set, as JSON values.
+        implied: The algorithm, and the defaults that follow from `given`.
+    """
 
     given: Mapping[str, Any]
     implied: Mapping[str, Any]
@@ -116,9 +119,12 @@ class ScriptOptions:
     def request(
         self, addresses: Sequence[str], *, num_loops: int = 1, total: int | None = None, is_open: bool = True
     ) -> ClusterRequest:
-        """Return the request for a cluster. Raise ConfigError.
+        """Return the settings with which the script joins a cluster. Raise ConfigError.
 
-        total: the number of all processes, if a launcher knows it. is_open: whether other hosts can join."""
+        Args:
+            total: The world size, if the launcher knows it.
+            is_open: Whether other hosts can join.
+        """
         given = self.given
         is_local = all(is_loopback(address.rpartition(":")[0]) for address in addresses)
         options = {**_NO_TASK, "preset": "local" if is_local else "lan", **self.implied, **_of_config(given)}
@@ -177,8 +183,11 @@ def read_options(
 ) -> ScriptOptions:
     """Return the options of a script. Raise ConfigError if one is invalid, or would have no effect.
 
-    typed: those of the command or call, where None means not set. counts_peers: whether a launcher knows the number of all processes.
-    others: the keys of the file that the caller reads itself."""
+    Args:
+        typed: The options from the command line or `grapevine.join`. None means not set.
+        counts_peers: Whether the launcher knows the world size.
+        others: The keys of the config file that the caller reads itself.
+    """
     typed = {name: value for name, value in typed.items() if value is not None}
     values = from_file(file, (*ONLY_OF_SCRIPTS, *others)) if file else {}
     in_file = {name: value for name, value in values.items() if name not in (*typed, *others)}
@@ -209,7 +218,7 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
             if given.get(name, False) is not False:
                 raise ConfigError(f"{flag(name)}: this option needs --checkpoint FOLDER")
     values = {"peers": MAX_PEERS, **_NO_TASK, **implied, **_of_config(given)}
-    if not is_gossip and values.get("checkpoint_every") == 0:  # shared calls can save after every step
+    if not is_gossip and values.get("checkpoint_every") == 0:  # the default engine can save after every step
         del values["checkpoint_every"]
     config = validated(values)
     own = validated({name: given[name] for name in ("whole_batches", "listen", "run") if name in given})
@@ -324,7 +333,7 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
 
 
 def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:
-    """cause: the option that makes the script split its loader."""
+    """Yield an error message for each option that conflicts with loader sharding, which the flag `cause` enabled."""
     if given.get("split") == "calls":
         yield f"{cause}: this option needs --split loader, not --split calls"
     for name in ("trusted_network", "reload_data"):

@@ -45,13 +45,15 @@ def load(
     defaults_of: Callable[[str], Mapping[str, object]] = lambda task: {},
     seen: Callable[[Mapping[str, object]], None] = lambda given: None,
 ) -> Config:
-    """Build the config of a run from the options that the user set, and from defaults. Raise ConfigError if an option is invalid.
+    """Build the config of a run from the user's options and the defaults. Raise ConfigError if an option is invalid.
 
-    command_line: only the options that the user typed. file: the config file, None if there is none. defaults_of: returns the defaults that
-    a task sets. seen: called with all options that the user set, before they are validated.
+    All sources are merged before validation, because the user's batch size may be valid only with the task's number of micro-batches.
 
-    The options of all sources are put together before they are validated. For instance, the batch size of the user may be valid only with
-    the number of chunks that the task sets.
+    Args:
+        command_line: Only the options that the user typed.
+        file: The config file, or None.
+        defaults_of: Returns the defaults that a task sets.
+        seen: Called with all options that the user set, before validation.
     """
     in_file = from_file(file) if file else {}
     given: dict[str, object] = {**in_file, **_from_environment(environment)}
@@ -79,7 +81,7 @@ def without_removed(given: Mapping[str, object]) -> dict[str, object]:
 
 
 def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
-    """Return the options in a config file, before their validation. Raise ConfigError. further: valid names besides those of `Config`."""
+    """Return the unvalidated options in a config file, which may also contain the keys in `further`. Raise ConfigError."""
     try:
         values = parse_toml(read_text(path))
     except OSError as error:
