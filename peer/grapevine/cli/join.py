@@ -17,7 +17,7 @@ from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import SCRIPT, Config
-from grapevine.options.plug_ins import PLUG_IN_OPTIONS, is_plug_in
+from grapevine.options.plug_ins import PLUG_IN_OPTIONS, names_class
 from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for
 from grapevine.security.secret import VARIABLE
@@ -53,7 +53,7 @@ def join(
     check_address(address)
     options = own.model_dump(exclude_unset=True)
     for name, value in (("algorithm", algorithm), ("topology", topology)):
-        if is_plug_in(value):
+        if names_class(name, value):
             options[name] = value
         elif value is not None:
             raise ConfigError(
@@ -101,7 +101,9 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     ]
     is_script = status.task == SCRIPT
     command = f"    grapevine {'run --join' if is_script else 'join'} {reachable}"
-    classes = {name: getattr(status, name) for name in ("task", *PLUG_IN_OPTIONS) if is_plug_in(getattr(status, name))}
+    classes = {
+        name: getattr(status, name) for name in ("task", *PLUG_IN_OPTIONS) if names_class(name, getattr(status, name))
+    }
     files = dict.fromkeys(map(_file_of, classes.values()))
     lines += [f"- Copy {file} to the folder from which you start Grapevine there." for file in files]
     for name, spec in classes.items():

@@ -21,7 +21,7 @@ class PlugInFailed(Fatal):
 
 
 def is_plug_in(value: object) -> bool:
-    """Return whether an option names a class. An existing file takes precedence, because a topology file may be called `ring:v2`."""
+    """Return whether --topology names a class. An existing file takes precedence, because a topology file may be called `ring:v2`."""
     return is_class_spec(value) and not os.path.isfile(str(value))
 
 
@@ -30,6 +30,11 @@ def is_class_spec(value: object) -> bool:
     if not isinstance(value, str) or ":" not in value or value.endswith(".json"):
         return False
     return "/" not in value or ".py:" in value  # the loader explains that it needs a module, not a path
+
+
+def names_class(option: str, value: object) -> bool:
+    """Return whether the value of "task", "algorithm" or "topology" names a class. Only a topology can be a file instead."""
+    return is_plug_in(value) if option == "topology" else is_class_spec(value)
 
 
 def check_named_locally(remote: Mapping[str, object], local: Mapping[str, object]) -> None:
@@ -47,10 +52,9 @@ def check_named_locally(remote: Mapping[str, object], local: Mapping[str, object
         theirs, ours = remote.get(name), local.get(name)
         if theirs == ours:
             continue
-        names_code = is_plug_in if name == "topology" else is_class_spec
-        if names_code(theirs):
+        if names_class(name, theirs):
             missing += [f"--{name}", str(theirs)]
-        elif names_code(ours):
+        elif names_class(name, ours):
             raise ConfigError(
                 f"--{name}: the run uses {theirs or 'the default'}, not {ours}; use the same {name} on all hosts"
             )
