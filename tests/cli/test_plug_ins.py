@@ -10,6 +10,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -17,7 +18,9 @@ from grapevine.algorithms import Algorithm, GossipAlgorithm
 from grapevine.assembly import algorithm_class
 from grapevine.assembly.parts import make_schedule
 from grapevine.assembly.plug_ins import load_topology
-from grapevine.launch.slots.start import Place, take_slot
+from grapevine.compare.cells import Cell, CellResult, save
+from grapevine.compare.run import open_folder
+from grapevine.launch.slots.start import Place, SlotSearch, take_slot
 from grapevine.options.config import SCRIPT, validated
 from grapevine.options.methods import METHODS
 from grapevine.options.plug_ins import check_named_locally
@@ -53,6 +56,10 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     yield path
+    forget_module()
+
+
+def forget_module() -> None:
     sys.modules.pop("mine", None)
     algorithm_class._load.cache_clear()
     load_topology.cache_clear()
@@ -126,6 +133,64 @@ def test_a_topology_file_may_be_named_like_a_class(grapevine: Grapevine) -> None
     with pytest.raises(ConfigError, match="add --algorithm"):
         check_named_locally({"algorithm": "mine:Path"}, {})
     assert not Path("imported").exists()
+
+
+def test_a_file_does_not_hide_an_algorithm_from_join(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("mine:Periodic").touch()
+    search = AsyncMock()
+    monkeypatch.setattr(SlotSearch, "run", search)
+    done = grapevine("join", free_address(), *BOTH)
+    assert done.code == 0, done.err
+    assert search.call_args.args[0]["algorithm"] == "mine:Periodic"
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "old", "new"),
+    [
+        ("topology", "edges.json", "0.4", "0.25"),
+        ("topology", "mine:Path", "0.4", "0.25"),
+        ("topology", "mine:EvenOdd", "in (0, 1)", "in (0, 1, 1)"),
+        ("task", "mine:Mine", "'old'", "'newer'"),
+    ],
+)
+def test_a_comparison_does_not_resume_after_an_edit(module: Path, option: str, value: str, old: str, new: str) -> None:
+    task = "from grapevine.training.tasks.digits import DigitsMLP\nclass Mine(DigitsMLP): name = 'old'"
+    module.write_text(module.read_text() + task)
+    edges, out = Path("edges.json"), Path("out")
+    edges.write_text("[[0, 1, 0.4], [1, 2, 0.4]]")
+    base = validated({"peers": 3, option: value})
+    cell = Cell("none", "dpsgd", "barrier", 0)
+    open_folder(out, base, simulated=True, resume=False, cells=[cell])
+    save(CellResult(cell, {}, {}), out)
+    open_folder(out, base, simulated=True, resume=True, cells=[cell])
+
+    for file in (module, edges):
+        file.write_text(file.read_text().replace(old, new))
+    forget_module()
+    open_folder(out, base, simulated=True, resume=True, cells=[])  # must keep the fingerprints of other runs
+    with pytest.raises(ConfigError, match=f"{option} {value} has changed"):
+        open_folder(out, base, simulated=True, resume=True, cells=[cell])
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_real_comparison_keeps_its_baseline_after_an_edit(grapevine: Grapevine, module: Path) -> None:
+    words = ("compare", "--peers=2", "--max-rounds=5", "--seeds=1", "--closings=barrier", "--resume")
+    plug_ins = ("--algorithms=mine:Periodic,matcha", "--topology=mine:Path")
+    done = grapevine(*words, *plug_ins)
+    assert done.code == 0, done.err
+    baseline, ours = sorted(Path("comparison/cells").iterdir())
+    kept = baseline.read_text()
+    assert json.loads(ours.read_text())["report"]["error"] is None
+
+    module.write_text(module.read_text() + "Periodic.period = 0")
+    forget_module()
+    (pattern,) = re.findall(r"mine:Periodic has changed.*delete (\S+)", grapevine(*words, *plug_ins).err)
+    assert list(Path().glob(pattern)) == [ours]
+    ours.unlink()
+    done = grapevine(*words, *plug_ins)
+    assert "ZeroDivisionError" in done.out + done.err
+    assert baseline.read_text() == kept
 
 
 ROUND = """

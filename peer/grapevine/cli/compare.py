@@ -60,7 +60,7 @@ def run_comparison(
         raise ConfigError("the runs of a comparison need a limit: set --target-loss, --max-rounds or --max-seconds")
     cells = matrix(scenarios, algorithms, closings, seeds)
     check_cells(cells, config)
-    open_folder(out, config, simulated=simulated, resume=resume, scenarios=scenarios)
+    open_folder(out, config, simulated=simulated, resume=resume, scenarios=scenarios, cells=cells)
     results = _run(cells, config, reporter, out, simulated=simulated)
     if not reporter.as_json:
         reporter.console.print(results_table(results))

@@ -28,6 +28,7 @@ from grapevine.assembly.parts import (
     make_wire,
 )
 from grapevine.compare.cells import UNWEIGHTED, Cell, CellResult, load, save
+from grapevine.compare.fingerprints import check_unchanged, make_fingerprints
 from grapevine.compare.theory import theory
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
@@ -231,15 +232,28 @@ def _fingerprint(scenario: str, base: Config) -> str:
 
 
 def open_folder(
-    folder: Path, base: Config, *, simulated: bool, resume: bool, scenarios: Collection[str] = ("none",)
+    folder: Path,
+    base: Config,
+    *,
+    simulated: bool,
+    resume: bool,
+    scenarios: Collection[str] = ("none",),
+    cells: Sequence[Cell] = (),
 ) -> None:
-    """Create the folder for the results of a comparison. Raise ConfigError if it already has results, except with `resume`, or if it can't
-    be written.
+    """Create the output folder of a comparison, and record its settings there.
 
-    resume: continue an interrupted comparison, whose results are in the folder. The options and the files of the scenarios must be the same
-    as before; otherwise this raises ConfigError too."""
+    Args:
+        resume: Continue the comparison whose results are in the folder.
+        cells: The planned runs.
+
+    Raises:
+        ConfigError: If the folder can't be written, or has results and `resume` is false. Also if the options, a scenario, the topology
+            or the user's code changed since these results.
+    """
     settings = {**base.model_dump(mode="json", exclude=_IRRELEVANT), "simulated": simulated}
     files = {name: _fingerprint(name, base) for name in scenarios}
+    configs = {cell: config_of(cell, base) for cell in cells}
+    fingerprints = make_fingerprints(configs, base.task)
     path = folder / "settings.json"
     if any((folder / "cells").glob("*.json")):
         if not resume:
@@ -262,8 +276,11 @@ def open_folder(
                     f"--resume: scenario {name} has changed since the runs in {folder}; choose another --out"
                 )
         files = {**before.get("files", {}), **files}
+        recorded = before.get("fingerprints", {})
+        check_unchanged(configs, folder, recorded, fingerprints)
+        fingerprints = {**recorded, **fingerprints}
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps({**settings, "files": files}, indent=1) + "\n")
+        path.write_text(json.dumps({**settings, "files": files, "fingerprints": fingerprints}, indent=1) + "\n")
     except OSError as error:
         raise ConfigError(f"--out: can't write to {folder}: {error.strerror}") from None

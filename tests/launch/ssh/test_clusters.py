@@ -17,7 +17,7 @@ from support import slow_links
 
 from grapevine.system.exit_codes import ExitCode
 from tests.launch.ssh import fork_server
-from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until
+from tests.launch.ssh.lab import NAMES, ROOT, Expected, Lab, guide_commands, laboratory, wait_until
 from tests.script.gossip.runs import TRAIN, check_same_model, printed
 
 pytestmark = [
@@ -87,6 +87,16 @@ def test_hosts_with_gossip_end_with_the_same_model_also_after_a_restart(lab: Lab
     run.finish()
     check_same_model([each.read_text() for each in logs], error=0.5)
     assert (lab.project / "model-0.pt").exists()
+    assert not lab.leftovers()
+
+
+def test_hosts_import_plug_ins_from_the_copied_folder(lab: Lab) -> None:
+    lab.start_sshd()
+    shutil.copy(TRAIN, lab.project / "train.py")
+    shutil.copy(ROOT / "examples/plug_ins.py", lab.project / "mine.py")
+    options = "--algorithm mine:ExactDiffusion --topology mine:Barbell --log-dir ../logs"
+    lab.start(f"exec grapevine run --hosts alice,bob {options} train.py").finish()
+    check_same_model([(lab.project.parent / "logs" / f"{name}.log").read_text() for name in ("alice", "bob")])
     assert not lab.leftovers()
 
 
