@@ -92,7 +92,11 @@ def replayed_reads(count: int) -> float:
     """Return the microseconds for a step that calls `item()` this many times."""
     log: list[calls.LogEntry] = []
     exchanges: Any = SimpleNamespace(
-        record=log.append, lookup_reads=lambda: log[0], reads_position=(1, 0), has_zeros=True, failure=None
+        record=log.append,
+        lookup_reads=lambda: log[0],
+        positions=SimpleNamespace(reads=(1, 0)),
+        has_zeros=True,
+        failure=None,
     )
     reads = TensorReadLog(exchanges, lambda: bool(log))
     loss = torch.rand(())

@@ -1,7 +1,7 @@
 """The collective operations of the default engine, as the script's process uses them.
 
-Every peer runs the same script, so all peers number their events (forward passes and optimizer steps) identically. This number is the
-event's position. The leader stores the outcome at each position in a replicated log, from which a lagging peer can read it.
+Every forward pass and optimizer step has a position, which is equal on all peers (positions.py). The leader stores the outcome at each
+position in a replicated log, from which a lagging peer can read it.
 
 - `lookup` reads an entry of the log.
 - `gather` all-gathers the outputs of a sharded forward pass.
@@ -9,7 +9,7 @@ event's position. The leader stores the outcome at each position in a replicated
 - `open_stream` starts an all-reduce before the vector is complete, to overlap it with the backward pass.
 
 If the cluster can't deliver a result, the peer computes it locally. Log entries carry a fingerprint of the weights, inputs and optimizer
-options, with which `accepts` detects that this peer no longer matches the others.
+options, with which `accepts` detects that this peer no longer matches the others (mismatch.py).
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from multiprocessing.connection import Connection
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 import torch
 from torch import Tensor
@@ -49,114 +49,27 @@ from grapevine.protocols.shared_calls.messages import (
     join,
 )
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.drift import DriftDetector, is_slight
+from grapevine.script.shared_calls.drift import DriftDetector
 from grapevine.script.shared_calls.link import REPORT_SECONDS, DaemonLink
+from grapevine.script.shared_calls.mismatch import MismatchPolicy, verify_checkpoint
+from grapevine.script.shared_calls.positions import LAST, PositionCounter
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.profiler import Profiler
+from grapevine.script.shared_calls.reduction.request import RATIO, AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import backward_pass_id
 
-#: The index at which a forward pass's outputs are logged, after all its nested passes. All-reduces use the indices above it.
-LAST: Final = 1 << 40
-#: A mismatched peer leaves if it needs more than `MAX_STATE_COPIES` copies of the state within `MISMATCH_WINDOW_CALLS`
-#: training forward passes.
-MAX_STATE_COPIES: Final = 3
-MISMATCH_WINDOW_CALLS: Final = 100
 #: A peer that runs out of memory in a forward pass waits this long for another peer's outputs.
 OUT_OF_MEMORY_WAIT_SECONDS: Final = 30.0
 #: The interval at which the fingerprints of replicated forward passes are compared between peers.
 MARK_SECONDS: Final = 1.0
-#: The name of a compressed all-reduce ends with this text and the compression ratio.
-RATIO: Final = " ratio "
-
-DIFFERENT_GPUS: Final = (
-    "Different GPU models draw different random numbers from one seed; in that case draw them on the CPU"
-)
-OWN_CLOCK: Final = "If the script depends on elapsed time, read the time with grapevine.clock()"
-OWN_CHECKPOINT: Final = (
-    "If the script resumed from its own checkpoint, give this peer the files with which the run began, "
-    "or restart all peers from the same checkpoint"
-)
-DIFFERENT: Final = {
-    "settings": "different optimizer options, such as the learning rate",
-    "weights": (
-        "different weights; it may have been disconnected, or have different labels or options, a faulty device, or a checkpoint of its own"
-    ),
-    "start": f"different weights at the start; it may have a different seed, or a checkpoint that the other peers lack. {DIFFERENT_GPUS}",
-    "inputs": "different data in a forward pass; use the same script, options and data on all peers, or --split loader",
-    "results": "different inputs in a forward pass, from its data or from the outputs of an earlier forward pass",
-    "labels": "a different loss or different labels; use the same script, options and data on all peers",
-    "nan": "weights that are NaN or infinite; it may have a faulty device",
-}
-OTHER_TRAINING: Final = (
-    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
-)
-CHECKPOINT_MISMATCHES: Final = {
-    "settings": "has different optimizer options, such as the learning rate",
-    "weights": "starts with different weights, perhaps from a checkpoint of its own",
-    "inputs": "has a different model or a different first batch",
-}
 NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current weights is left; restart the training"
 
 
 class PeerNotNeeded(SystemExit):
     """Ends an additional peer of a host, whose results are no longer needed because the host's first peer has ended."""
-
-
-class AllReduceRequest(NamedTuple):
-    """Describes a vector to all-reduce.
-
-    Attributes:
-        name: Identifies the contents. It must be equal on all peers.
-        kind: The number of the call signature.
-        fingerprint: Lets the leader verify that the peers are in the same state.
-        rows: The number of samples of each peer.
-        size: The number of elements.
-        fill: Writes the summed contribution of the given peers' shards into the given vector.
-        seconds: The time that this peer has already spent computing its contribution.
-        are_gradients: Whether the vector holds gradients, which may be quantized.
-        num_exact: The number of elements at the end of the vector that are never quantized.
-        dtype: float32 or bfloat16.
-        are_factors: Whether the vector holds the low-rank factors of `--compress`.
-    """
-
-    name: str
-    kind: int
-    fingerprint: Fingerprint
-    rows: ShardSizes
-    size: int
-    fill: Callable[[Sequence[int], Tensor], object]
-    seconds: float = 0.0
-    are_gradients: bool = False
-    num_exact: int = 0
-    dtype: torch.dtype = torch.float32
-    are_factors: bool = False
-
-    def shards(self, position: Position) -> ShardReport:
-        """Return the message for the leader, still without this peer's contribution."""
-        return ShardReport(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
-            size=self.size,
-            may_round=self.are_gradients,
-            seconds=self.seconds,
-            num_exact=self.num_exact,
-            are_factors=self.are_factors,
-            is_half=self.dtype is torch.bfloat16,
-        )
-
-
-class StreamedAllReduce(NamedTuple):
-    """An all-reduce that was announced to the leader while its vector is still being filled.
-
-    Attributes:
-        vector: The buffer, in memory shared with the daemon.
-        role: Waits for the leader's answer and returns this peer's role. It returns "" if the vector already holds the result, and
-            None if the peers must fall back to `all_reduce`. Call it before the next request, and before using the vector.
-    """
-
-    vector: Tensor
-    role: Callable[[], Role | None]
 
 
 class Communicator:
@@ -168,8 +81,7 @@ class Communicator:
         adopts: Whether this peer takes the other peers' weights if its initial weights differ.
 
     Attributes:
-        position: The position of the last event: the number of training forward passes, the number of events since the last of them,
-            and one more index per level of nesting.
+        positions: Numbers the events (forward passes and optimizer steps) and all-reduces.
         is_up_to_date: Whether the weights are correct for this position. False during a fast-forward.
         settings: The optimizer options, such as the learning rate, for fingerprints.
         status: The template for the next request. Other classes set some of its fields.
@@ -186,7 +98,7 @@ class Communicator:
         self.link = DaemonLink(connection, self._on_daemon_lost)
         self.profiler = Profiler(slot)
         self.drift = DriftDetector()
-        self.position: Position = (0, 0)
+        self.positions = PositionCounter()
         self.is_up_to_date = True
         self.settings: tuple[float, ...] = ()
         self.status = ScriptRequest(())
@@ -198,10 +110,7 @@ class Communicator:
         self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
         self.depth = 0  # the number of open `inside` blocks
-        self._adopts = adopts
-        self._scopes: list[Position] = []  # the position of each running forward pass, plus the index of its last event
-        self._num_all_reduces = 0  # all-reduces since the last event
-        self._recent_mismatches: list[int] = []
+        self._mismatches = MismatchPolicy(slot, self.drift, adopts=adopts)
         self._fingerprint_sent_at = -math.inf
         self.last_exchange_at = time.monotonic()  # when the last exchange ended
 
@@ -209,56 +118,19 @@ class Communicator:
     def budget(self) -> TimeBudget:
         return self.profiler.timer.budget
 
-    # positions
+    @property
+    def position(self) -> Position:
+        """The position of the last event."""
+        return self.positions.current
 
     def next_position(self, *, is_training: bool = False) -> Position:
         """Advance to the next forward pass or optimizer step, and return its position."""
-        if not self._scopes:
+        if not self.positions.is_nested:
             for flush in self.before_event:
                 flush()
         if self.failure is not None:
             raise self.failure
-        self._num_all_reduces = 0
-        if self._scopes:
-            scope = self._scopes[-1]
-            self.position = (*scope[:-1], scope[-1] + 1)
-            self._scopes[-1] = self.position
-        elif is_training:
-            self.position = (self.position[0] + 1, 0)
-        else:
-            self.position = (self.position[0], self.position[1] + 1)
-        return self.position
-
-    def next_all_reduce_position(self) -> Position:
-        """Return the position of the next all-reduce.
-
-        All-reduces are numbered separately from events, because a peer that replicated the forward pass has no all-reduce for it.
-        """
-        self._num_all_reduces += 1
-        return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_all_reduces
-
-    @property
-    def reads_position(self) -> Position:
-        """The log position of the tensor reads since the last event. It follows the event's all-reduces and weight broadcast."""
-        return *self.position[:2], 3 * LAST
-
-    @property
-    def batches_position(self) -> Position:
-        """The log position of the batches since the last event. It directly precedes the tensor reads."""
-        return *self.position[:2], 3 * LAST - 1
-
-    @contextmanager
-    def scope(self, position: Position) -> Iterator[None]:
-        """Number the events inside a `with` block as nested in the forward pass at this position."""
-        self._scopes.append((*position, 0))
-        try:
-            yield
-        finally:
-            self._scopes.pop()
-
-    @property
-    def is_nested(self) -> bool:
-        return bool(self._scopes)
+        return self.positions.advance(is_training=is_training)
 
     def is_in_script_code(self) -> bool:
         """Return whether the script's own code is running: in the training thread, outside Grapevine and outside a backward pass."""
@@ -303,7 +175,7 @@ class Communicator:
 
     def agree(self, question: str, *, proposal: bool) -> bool:
         """Agree on a yes-or-no decision at the current position. The first peer's proposal wins, so this waits only for the leader."""
-        key = number_of(question, self._scopes[-1] if self._scopes else self.position[:2])
+        key = number_of(question, self.positions.last_in_scope)
         with self.inside():
             return any(self.propose(key, bytes([proposal]))) if self.link.is_open else proposal
 
@@ -383,11 +255,10 @@ class Communicator:
 
     def lookup_reads(self) -> LogEntry | None:
         """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
-        position = self.reads_position
-        number = LAST + self._num_all_reduces
-        if self.is_up_to_date and not self._has_received(
-            position
-        ):  # it loaded the final state of a peer that may have left
+        position = self.positions.reads
+        number = LAST + self.positions.num_all_reduces
+        if self.is_up_to_date and not self._has_received(position):
+            # This peer loaded the final state of a peer that may have left.
             with self.inside():
                 self.ask("entry", position)
         while not (self.is_up_to_date or self._has_received(position)) and self.link.is_open:
@@ -435,18 +306,11 @@ class Communicator:
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
             if self.link.view.can_resume:
-                self._resume(entry, fingerprint, name)
+                verify_checkpoint(entry, fingerprint, name)
+                self.start_fast_forward()
+                self.ask("", START)
             else:
                 self.accepts(entry, name, lambda: fingerprint, is_training=True)
-
-    def _resume(self, entry: LogEntry, fingerprint: Fingerprint, name: str) -> None:
-        """Start the fast-forward to a checkpoint. Raises ClusterError if the checkpoint's run started differently."""
-        cause = "inputs" if entry.name != name else fingerprint.difference(entry.fingerprint or fingerprint)
-        if cause:
-            advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
-            raise ClusterError(f"{OTHER_TRAINING.format(CHECKPOINT_MISMATCHES[cause])}. {advice}", ExitCode.REFUSED)
-        self.start_fast_forward()
-        self.ask("", START)
 
     def gather(
         self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]]
@@ -484,7 +348,7 @@ class Communicator:
         Returns:
             The sum, which is valid until the next all-reduce. None if it is unavailable during a fast-forward.
         """
-        return self.all_reduce_at(self.next_all_reduce_position(), reduction)
+        return self.all_reduce_at(self.positions.next_all_reduce(), reduction)
 
     def try_all_reduce(self, reduction: AllReduceRequest) -> tuple[Tensor | None, bool]:
         """All-reduce a vector without the local fallback.
@@ -492,7 +356,7 @@ class Communicator:
         Returns:
             The sum, or None if the cluster did not deliver it, and whether the sum includes this peer's latest contribution.
         """
-        position = self.next_all_reduce_position()
+        position = self.positions.next_all_reduce()
         vector = self.all_reduce_at(position, reduction, computes=False)
         entry = self.link.entry(position)
         return vector, entry is not None and self.slot in entry.sources.values()
@@ -555,7 +419,7 @@ class Communicator:
             offer: This peer's offer to join a process group across hosts.
             on_group: Called with the leader's answer to the offer, if there is one.
         """
-        position = self.next_all_reduce_position()
+        position = self.positions.next_all_reduce()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == reduction.name and self.is_up_to_date
         if not (is_decided or self.is_open(position)):
@@ -640,9 +504,6 @@ class Communicator:
     def accepts(self, entry: LogEntry, name: str, fingerprint: Callable[[], Fingerprint], *, is_training: bool) -> bool:
         """Return whether this peer can use a log entry for its current operation, and handle a mismatch.
 
-        During training, numerical drift is repaired silently. After any other mismatch, this peer either copies the state of another
-        peer or leaves the cluster.
-
         Args:
             entry: The log entry.
             name: The name that this peer expects the entry to have.
@@ -651,62 +512,25 @@ class Communicator:
         """
         if not self.is_up_to_date or entry.fingerprint is None:
             return entry.name == name
-        own = fingerprint()
-        cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
-        if is_training and entry.is_sum and not (cause or self.status.stepped):
-            self.drift.record_match()
-        source = min(entry.sources.values(), default=self.slot)
-        if cause == "weights" and not is_training and source != self.slot and is_slight(own, entry.fingerprint):
-            self.drift.source = source  # for example a moving average, which no training forward pass compares
-        if not (cause and is_training):
-            return not cause
-
-        is_first = entry.position == START
-        has_copied = bool(self.status.loaded) or self.drift.was_repaired
-        if self.drift.source == self.slot:  # this peer is no longer in the majority
-            self.drift.source = None
-        if not is_first and entry.name == name and self.drift.explains(own, entry.fingerprint):
-            if source != self.slot and self.status.stepped:
-                self.drift.source = source
-            elif self.link.view.can_copy:
-                self.drift.is_copying = bool(entry.sources)
-                self.start_fast_forward()
-            return True
-        may_replace_weights = self._adopts or not is_first
-        copy_may_help = (cause == "weights" and may_replace_weights and entry.name == name) or has_copied
-        if not own.is_finite:
-            cause = "nan"
-        elif cause == "inputs" and entry.is_sum:
-            cause = "labels"
-        if is_first:
-            cause = "start" if cause == "weights" else cause
-        elif cause == "inputs" and entry.name == name and self.drift.has_replicated_call:
-            cause = "results"
-        difference = self._describe_mismatch(cause, is_first=is_first)
-        self._recent_mismatches = [
-            at for at in self._recent_mismatches if at + MISMATCH_WINDOW_CALLS > self.position[0]
-        ] + [self.position[0]]
-        if copy_may_help and self.link.view.can_copy and len(self._recent_mismatches) <= MAX_STATE_COPIES:
-            if not is_first:
-                self.profiler.set_problem(f"has {difference}", differs=True)
-                self._announce_problem(
-                    f"has {difference}. It is excluded until it has copied the state of another peer"
+        decision = self._mismatches.decide(
+            entry,
+            name,
+            fingerprint(),
+            self.status,
+            self.position,
+            is_training=is_training,
+            can_copy=self.link.view.can_copy,
+        )
+        if decision.action == "leave":
+            self.leave(decision.problem, is_right=decision.is_right, differs=True)
+        elif decision.action == "copy":
+            if decision.problem:
+                self.profiler.set_problem(decision.problem, differs=True)
+                self.announce(
+                    f"peer {self.slot} {decision.problem}. It is excluded until it has copied the state of another peer"
                 )
             self.start_fast_forward()
-            return entry.name == name
-        advice = f". {OWN_CHECKPOINT}" if is_first else ""
-        self.leave(f"has {difference}{advice}", is_right=not has_copied, differs=True)
-        return False
-
-    def _describe_mismatch(self, cause: str, *, is_first: bool) -> str:
-        """Return what differs on this peer, with the explanations that are still possible."""
-        sentences = [DIFFERENT[cause]]
-        is_data = cause in ("inputs", "results", "labels")
-        if not is_first and (is_data or cause == "settings"):
-            sentences.append(OWN_CLOCK)
-        if is_data and (is_first or self.drift.has_accelerator):
-            sentences.append(DIFFERENT_GPUS)
-        return ". ".join(sentences)
+        return decision.is_usable
 
     def start_fast_forward(self) -> None:
         """Start a fast-forward, which lasts until a training state is loaded."""
@@ -737,9 +561,6 @@ class Communicator:
         if not continues_alone:
             raise ClusterError(message, ExitCode.REFUSED)
         print_notice(message)
-
-    def _announce_problem(self, what: str) -> None:
-        self.announce(f"peer {self.slot} {what}")
 
     def announce(self, message: str) -> None:
         """Print a message on all peers."""

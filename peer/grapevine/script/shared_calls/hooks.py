@@ -184,7 +184,7 @@ class TorchHooks:
             self.is_active
             and communicator.link.is_idle
             and communicator.is_in_script_code()
-            and not communicator.is_nested
+            and not communicator.positions.is_nested
         )
 
     def current_reads(self) -> TensorReadLog | None:
@@ -192,7 +192,7 @@ class TorchHooks:
         if self._parts is None or not (self.has_trained and self._should_intercept()):
             return None
         communicator, _, fast_forward = self._parts
-        return None if communicator.is_nested else fast_forward.reads
+        return None if communicator.positions.is_nested else fast_forward.reads
 
     def current_skipping(self) -> BatchSkipper | None:
         """Return the batch skipper, or None if batches are not logged at this point. They are logged wherever tensor reads are."""
@@ -346,7 +346,7 @@ class TorchHooks:
         if work.is_training:
             self._unread.before_training_call()
         position = communicator.next_position(is_training=work.is_training)
-        if work.is_training and not fast_forward.optimizers.all() and not communicator.is_nested:
+        if work.is_training and not fast_forward.optimizers.all() and not communicator.positions.is_nested:
             self._begin_step_without_optimizer(work.signature)
         fast_forward.before_call(position, is_between_passes=not pending)
         return run_forward(work, position)

@@ -18,7 +18,8 @@ from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, Position, Replicate, ShardReport, ShardSizes, join
 from grapevine.protocols.shared_calls.planning import shard_sizes_for
 from grapevine.script.shared_calls.calls.logged import log
-from grapevine.script.shared_calls.communicator import LAST, Communicator
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.positions import LAST
 from grapevine.script.shared_calls.profile.advice import replicated_account
 from grapevine.script.shared_calls.profile.sharding_spec import NotShardable
 from grapevine.script.shared_calls.profile.signatures import CallSignature
@@ -194,7 +195,7 @@ def _dispatch(work: ShardableCall, position: Position) -> Any:
     has_own_entry = entry is not None and not has_inner_entry
     may_shard_submodules = work.can_shard_submodules and not (work.is_pure and has_own_entry)
     if may_shard_submodules or (has_inner_entry and not communicator.is_up_to_date):
-        with communicator.scope(position), breakdown.on(account):
+        with communicator.positions.scope(position), breakdown.on(account):
             result = work.run_unchanged()
         return _log(work, (*position, LAST), result)
     with breakdown.on(breakdown.phase):

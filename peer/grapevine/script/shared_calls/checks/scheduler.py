@@ -66,7 +66,7 @@ class CheckScheduler:
         is_new = signature.sharding_spec is None
         call = communicator.position[:2]
         # One refusal stands for the later inner modules. A late peer repeats failed checks at other calls, so these ask separately.
-        is_queued = signature.is_unchecked and communicator.is_nested
+        is_queued = signature.is_unchecked and communicator.positions.is_nested
         if is_queued and self._refused_at.get(is_new) == call:
             return False
         may_overdraw = (

@@ -146,7 +146,7 @@ class BatchSkipper:
         """Log the batches since the last event."""
         if self._records:
             data = join([join([b"", join(self._records)])])  # the log never drops the first two parts of a result
-            self.communicator.record(LogEntry(self.communicator.batches_position, "batches", data=data))
+            self.communicator.record(LogEntry(self.communicator.positions.batches, "batches", data=data))
         self._records = []
         self._bytes_left = MAX_ENTRY_BYTES
         self._logged = None
@@ -163,7 +163,7 @@ class BatchSkipper:
         if self._logged is None:
             if not communicator.is_up_to_date:
                 communicator.lookup_reads()  # waits until the log reaches the next event
-            self._logged = _unpack(communicator.link.entry(communicator.batches_position))
+            self._logged = _unpack(communicator.link.entry(communicator.positions.batches))
         found = self._logged.get(key)
         return found.pop(0) if found else None
 
@@ -330,7 +330,7 @@ class SkippedBatches(NamedTuple):
             history.max_age = max(history.max_age, communicator.position[0] - call)
             if communicator.status.loaded != self.loaded or history.max_age > MAX_AGE:
                 self.reject(KEEPS_BATCHES)
-        return not (communicator.depth or communicator.is_nested)
+        return not (communicator.depth or communicator.positions.is_nested)
 
     def reject(self, reason: str) -> NoReturn:
         self.skipping.reject(min(self.calls, key=self.calls.__getitem__), reason)

@@ -24,7 +24,8 @@ from grapevine.channel.shared_memory import make_file, remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import Position, StateOffer
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_calls.communicator import CHECKPOINT_MISMATCHES, OTHER_TRAINING, Communicator
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.mismatch import CHECKPOINT_MISMATCHES, OTHER_TRAINING
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
 from grapevine.script.shared_calls.recovery.reads import TensorReadLog
 from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state

@@ -136,7 +136,7 @@ class TensorReadLog:
             self._logged = self._logged or _unpack(communicator.lookup_reads())
             _, values = self._logged
         else:
-            _, values = _unpack(communicator.link.entry(communicator.reads_position))
+            _, values = _unpack(communicator.link.entry(communicator.positions.reads))
         with suppress(LookupError, ValueError):
             index = self._lines.get(key, _UNREAD).num_reads
             seconds = float(values[key][index])
@@ -212,7 +212,7 @@ class TensorReadLog:
             }
             parts = self._lines, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
             data = join([join(json.dumps(each).encode() for each in parts)])
-            self._communicator.record(LogEntry(self._communicator.reads_position, READS, data=data))
+            self._communicator.record(LogEntry(self._communicator.positions.reads, READS, data=data))
         self._lines.clear()
         self._values = {}
         self._bytes_left = CALL_BYTES

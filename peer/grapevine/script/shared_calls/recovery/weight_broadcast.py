@@ -16,8 +16,10 @@ from torch.optim import Optimizer
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS
 from grapevine.script.devices.transfers import overwrite
-from grapevine.script.shared_calls.communicator import LAST, AllReduceRequest, Communicator
+from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.positions import LAST
 from grapevine.script.shared_calls.recovery.state import TrainingObjects
+from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import can_travel
@@ -71,7 +73,11 @@ def _tensors_that_can_drift(optimizers: Sequence[Optimizer], modules: Sequence[n
 
 def _broadcast(communicator: Communicator, source: int, tensors: Sequence[Tensor]) -> bool:
     """Overwrite the tensors with their values on the peer `source`. Return whether this peer received them."""
-    if communicator.is_nested or not tensors or not all(can_travel(each) and each.itemsize <= 4 for each in tensors):
+    if (
+        communicator.positions.is_nested
+        or not tensors
+        or not all(can_travel(each) and each.itemsize <= 4 for each in tensors)
+    ):
         return False
     sizes = [each.numel() for each in tensors]
     is_filled_locally = False

@@ -24,8 +24,9 @@ from grapevine.options.request import COMPRESS_RATIO
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Position
 from grapevine.script.devices.transfers import upload
-from grapevine.script.shared_calls.communicator import RATIO, AllReduceRequest, Communicator
+from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
+from grapevine.script.shared_calls.reduction.request import RATIO, AllReduceRequest
 from grapevine.script.shared_calls.tensors.call_context import Precision
 
 #: Error-feedback residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
@@ -150,7 +151,7 @@ class GradientCompressor:
             stack.callback(codec.unload)
             vector = exchange("first", codec.write_first, first, 0)[0] if first else torch.zeros(0, device="cpu")
             if vector is None:
-                communicator.next_all_reduce_position()
+                communicator.positions.next_all_reduce()
             else:
                 codec.read_first(vector, device, upload)
                 # The checksum keeps peers with different first results out of the same second all-reduce.

@@ -1,0 +1,74 @@
+"""Describes the all-reduces that `Communicator` runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import (
+    Position,
+    Role,
+    ShardReport,
+    ShardSizes,
+)
+
+#: The name of a compressed all-reduce ends with this text and the compression ratio.
+RATIO: Final = " ratio "
+
+
+class AllReduceRequest(NamedTuple):
+    """Describes a vector to all-reduce.
+
+    Attributes:
+        name: Identifies the contents. It must be equal on all peers.
+        kind: The number of the call signature.
+        fingerprint: Lets the leader verify that the peers are in the same state.
+        rows: The number of samples of each peer.
+        size: The number of elements.
+        fill: Writes the summed contribution of the given peers' shards into the given vector.
+        seconds: The time that this peer has already spent computing its contribution.
+        are_gradients: Whether the vector holds gradients, which may be quantized.
+        num_exact: The number of elements at the end of the vector that are never quantized.
+        dtype: float32 or bfloat16.
+        are_factors: Whether the vector holds the low-rank factors of `--compress`.
+    """
+
+    name: str
+    kind: int
+    fingerprint: Fingerprint
+    rows: ShardSizes
+    size: int
+    fill: Callable[[Sequence[int], Tensor], object]
+    seconds: float = 0.0
+    are_gradients: bool = False
+    num_exact: int = 0
+    dtype: torch.dtype = torch.float32
+    are_factors: bool = False
+
+    def shards(self, position: Position) -> ShardReport:
+        """Return the message for the leader, still without this peer's contribution."""
+        return ShardReport(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
+            size=self.size,
+            may_round=self.are_gradients,
+            seconds=self.seconds,
+            num_exact=self.num_exact,
+            are_factors=self.are_factors,
+            is_half=self.dtype is torch.bfloat16,
+        )
+
+
+class StreamedAllReduce(NamedTuple):
+    """An all-reduce that was announced to the leader while its vector is still being filled.
+
+    Attributes:
+        vector: The buffer, in memory shared with the daemon.
+        role: Waits for the leader's answer and returns this peer's role. It returns "" if the vector already holds the result, and
+            None if the peers must fall back to `all_reduce`. Call it before the next request, and before using the vector.
+    """
+
+    vector: Tensor
+    role: Callable[[], Role | None]
