@@ -91,14 +91,14 @@ def round_trip(engine: Any, messages: list[Any]) -> None:
 def replayed_reads(count: int) -> float:
     """Return the microseconds for a step that calls `item()` this many times."""
     log: list[calls.LogEntry] = []
-    exchanges: Any = SimpleNamespace(
+    communicator: Any = SimpleNamespace(
         record=log.append,
         lookup_reads=lambda: log[0],
         positions=SimpleNamespace(reads=(1, 0)),
         has_zeros=True,
         failure=None,
     )
-    reads = TensorReadLog(exchanges, lambda: bool(log))
+    reads = TensorReadLog(communicator, lambda: bool(log))
     loss = torch.rand(())
 
     def step() -> None:

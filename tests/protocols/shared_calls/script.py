@@ -89,7 +89,7 @@ class Call(ShardableCall):
         self._inputs = (np.arange(ROWS) * 37 + batch * 101 + script.data_offset) % PRIME
         self._weights = script.optimizer.weights[:USED].numpy().astype(int)
 
-    def _fingerprint(self) -> Fingerprint:
+    def _compute_fingerprint(self) -> Fingerprint:
         return Fingerprint(self.communicator.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),))
 
     def prepare(self) -> bool:
@@ -155,7 +155,7 @@ class Script:
         job, communicator, best, num_worse = self.job, self.communicator, float("inf"), 0
         first = Call(self, self._kinds[0], 0)
         self._kinds[0].costs.num_calls = 1  # the trial
-        communicator.begin(first.mark, first.name)
+        communicator.begin(first.fingerprint, first.name)
         communicator.profiler.begin()
         for step in range(steps):
             self._step(step)
@@ -232,7 +232,7 @@ class Script:
         self._kinds[0].costs.num_sums += 1
         self._kinds[0].costs.gradient_bytes += 4 * self.job.size
         total = AllReduceRequest(
-            name, 1, calls[-1].mark, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
+            name, 1, calls[-1].fingerprint, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )
         if self.job.streams and (opened := self.communicator.open_stream(total, 0)) is not None:
             self._sleep(seconds / 4)  # the rest of the backward pass

@@ -15,8 +15,8 @@ from torch.utils.checkpoint import checkpoint
 from tests.script.shared_calls.layers import EFFECTS, HARMLESS, HARMLESS_NOISES, NOISES, WARM, WIDTH, Layer, state_of
 
 STEPS: Final = WARM + 2
-GOOD_EFFICIENCY: Final = [*HARMLESS, *HARMLESS_NOISES]
-BAD: Final = [name for name in (*EFFECTS, *NOISES) if name not in GOOD_EFFICIENCY]
+GOOD: Final = [*HARMLESS, *HARMLESS_NOISES]
+BAD: Final = [name for name in (*EFFECTS, *NOISES) if name not in GOOD]
 #: With these, Grapevine may compute a harmless model whole.
 RARE_MODES: Final = ["autograd_grad", "create_graph", "hook_on_a_result", "slope_between_results", "checkpoint_outside"]
 MODES: Final = [
@@ -30,7 +30,7 @@ SUMMARIES: Final[dict[str, Callable[[Tensor], Tensor]]] = {
     "sum": lambda x: 0.05 * x.square().sum(0),
 }
 #: Each run of so many seeds contains every layer, and every mode with a harmless model.
-ROUND: Final = len(GOOD_EFFICIENCY) + len(BAD)
+ROUND: Final = len(GOOD) + len(BAD)
 
 
 class Program(NamedTuple):
@@ -44,7 +44,7 @@ class Program(NamedTuple):
     def of(cls, seed: int) -> Program:
         """Most programs have at most one harmful layer, because one that is noticed hides the others."""
         chance, (turn, number) = random.Random(seed), divmod(seed, ROUND)
-        layers = [[*GOOD_EFFICIENCY, *BAD][number], *chance.sample(GOOD_EFFICIENCY, chance.randrange(3))]
+        layers = [[*GOOD, *BAD][number], *chance.sample(GOOD, chance.randrange(3))]
         if layers[0] in BAD and turn and chance.random() < 0.2:
             layers.append(chance.choice(BAD))
         mode = MODES[(number + turn) % len(MODES)]
@@ -56,7 +56,7 @@ class Program(NamedTuple):
     @property
     def must_be_divided(self) -> bool:
         """A call that draws random numbers without gradients stays whole, because a checkpoint may repeat it."""
-        allowed = HARMLESS if self.mode in ("no_grad", "inference_mode") else GOOD_EFFICIENCY
+        allowed = HARMLESS if self.mode in ("no_grad", "inference_mode") else GOOD
         return {*self.layers} <= {*allowed} and self.mode not in RARE_MODES
 
 

@@ -104,22 +104,22 @@ def readings(
     log: dict[Position, LogEntry], facts: SharedValues, *, is_up_to_date: bool = True, is_alone: bool = False
 ) -> list[float]:
     """Return the elapsed times of a peer before each of three steps, and after the fast-forward has ended."""
-    exchanges, model, elapsed = Logging(log), nn.Linear(2, 2), list[float]()
-    exchanges.is_up_to_date = is_up_to_date
-    exchanges.link.view = exchanges.link.view._replace(head=(100,), is_alone=is_alone)
-    hooks = TorchHooks(lambda: exchanges, HostGroup())
+    communicator, model, elapsed = Logging(log), nn.Linear(2, 2), list[float]()
+    communicator.is_up_to_date = is_up_to_date
+    communicator.link.view = communicator.link.view._replace(head=(100,), is_alone=is_alone)
+    hooks = TorchHooks(lambda: communicator, HostGroup())
     with (
         hooks.active(),
         CommonClock(hooks, lambda key, data: facts.decide(SharedValue(key, False, data)).data).active(),
     ):
         start = timeit.default_timer()
         for step in range(4):
-            exchanges.is_up_to_date |= step == 3
+            communicator.is_up_to_date |= step == 3
             if (seconds := time.perf_counter() - start) > 0:
                 elapsed.append(seconds)
             with torch.set_grad_enabled(step < 3):
                 model(torch.ones(4, 2))
-    exchanges.link.close()
+    communicator.link.close()
     return elapsed
 
 
@@ -175,8 +175,8 @@ def test_a_timeout_does_not_shrink_on_a_peer_that_is_behind(monkeypatch: pytest.
 
 
 def test_a_loop_that_waits_sends_few_messages() -> None:
-    keys, exchanges = list[int](), Logging({})
-    hooks = TorchHooks(lambda: exchanges, HostGroup())
+    keys, communicator = list[int](), Logging({})
+    hooks = TorchHooks(lambda: communicator, HostGroup())
 
     def agree(key: int, data: bytes) -> bytes:
         keys.append(key)
@@ -186,7 +186,7 @@ def test_a_loop_that_waits_sends_few_messages() -> None:
         assert all(time.time() > 0 for _ in range(100))
         holder: Any = type("Holder", (), {"now": pickle.loads(pickle.dumps(time.time))})
         assert holder().now()
-    exchanges.link.close()
+    communicator.link.close()
     assert len(set(keys)) == len(keys) == 1 + 16  # the downtime and the first readings
 
 

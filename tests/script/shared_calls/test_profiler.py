@@ -116,10 +116,11 @@ def test_the_advice_is_for_the_largest_part_that_can_shrink(
     clock: SimpleNamespace, seconds: dict[str, float], plan: ShardingPlan, compressed: float, ending: str
 ) -> None:
     gain, kind = Profiler(0), CallSignature(1, "Net", 0)
-    kind.sharding_spec, kind.compressed, kind.costs.trained_bytes = ShardingSpec("", normalizes=True), compressed, 10**8
+    kind.sharding_spec = ShardingSpec("", uses_batch_statistics=True)
+    kind.compressed, kind.costs.trained_bytes = compressed, 10**8
     gain.signatures = [kind]
     gain.begin()
-    gain.see(DaemonReply(plan, num_machines=4))
+    gain.handle_reply(DaemonReply(plan, num_machines=4))
     for account, each in seconds.items():
         with gain.breakdown.on(account):
             clock.now += each
@@ -142,11 +143,11 @@ def test_latency_is_named_if_it_explains_the_time_on_the_link(
     gain, kind = Profiler(0), CallSignature(1, "Net", 0)
     kind.costs.trained_bytes, gain.signatures = 400_000, [kind]
     gain.begin()
-    gain.see(DaemonReply(num_machines=2, round_trip=round_trip))
+    gain.handle_reply(DaemonReply(num_machines=2, round_trip=round_trip))
     with gain.breakdown.on("link gradients"):
         clock.now += link_seconds
     gain.step()
-    gain.see(DaemonReply())  # the other machine has ended
+    gain.handle_reply(DaemonReply())  # the other machine has ended
     gain.report_at_once()
     assert gain.report()[1].limit == limit
     assert ("40 ms per round trip" in gain.reason()) == (limit == "latency")
@@ -157,7 +158,7 @@ def started(*kinds: CallSignature, plan: ShardingPlan | None = None) -> Profiler
     gain = Profiler(0)
     gain.signatures, gain.num_local = [*kinds], 2
     gain.begin()
-    gain.see(DaemonReply(plan or ShardingPlan(), num_machines=2))
+    gain.handle_reply(DaemonReply(plan or ShardingPlan(), num_machines=2))
     return gain
 
 
@@ -237,11 +238,11 @@ def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
 ) -> None:
     gain, view = started(kind_of(1, "Net", ARGUMENTS)), DaemonReply(num_machines=2)
     make_step(gain, clock, {"trials": 30})
-    gain.see(view)
+    gain.handle_reply(view)
     assert not capsys.readouterr().err
     while clock.now + step_seconds < 60:
         make_step(gain, clock, {"whole 1": step_seconds})
-        gain.see(view)
+        gain.handle_reply(view)
     (line,) = capsys.readouterr().err.splitlines()
     assert "2 peers: speedup 1.0" in line
     assert "Net can't be sharded" in line
@@ -274,7 +275,7 @@ def test_the_overhead_of_the_first_sharded_step_causes_no_advice(
     for seconds in ({"whole 1": 30.0}, {"shards": 15.0, "sharing": 10.0}, *[{"shards": 15.0}] * 5):
         profiler.add("alone", 2 * seconds.get("shards", 0))
         make_step(profiler, clock, seconds)
-        profiler.see(DaemonReply(num_machines=2))
+        profiler.handle_reply(DaemonReply(num_machines=2))
     assert not capsys.readouterr().err
 
 
@@ -293,7 +294,7 @@ def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(
         with gain.breakdown.on(account):
             clock.now += seconds
     gain.begin()
-    gain.see(DaemonReply(num_machines=2))
+    gain.handle_reply(DaemonReply(num_machines=2))
     make_steps(gain, clock, 10, alone=2.0)
     with gain.breakdown.on("trials"):  # of the final evaluation
         clock.now += 2

@@ -22,15 +22,15 @@ RIGHT = torch.arange(1.0, 41.0)
 
 def replayed(read: Callable[[Tensor], Any], own: Tensor) -> Any:
     """Log the reads of the right tensor, and return those of this machine's one."""
-    exchanges = Mock(has_zeros=True, failure=None)
-    exchanges.lookup_reads = lambda: exchanges.record.call_args.args[0]
-    seen = TensorReadLog(exchanges, lambda: exchanges.record.called)
+    communicator = Mock(has_zeros=True, failure=None)
+    communicator.lookup_reads = lambda: communicator.record.call_args.args[0]
+    seen = TensorReadLog(communicator, lambda: communicator.record.called)
     for tensor in (RIGHT, own):
         with seen_reads(lambda: seen):
             result = read(tensor)
         seen.flush()
-    if exchanges.failure is not None:
-        raise exchanges.failure
+    if communicator.failure is not None:
+        raise communicator.failure
     return result
 
 
@@ -69,9 +69,9 @@ def test_torchscript_knows_the_replaced_functions() -> None:
 
 def test_a_read_that_format_2_has_under_an_unknown_key_stops_the_resume() -> None:
     data = join([join([b'{"#1": [1, 0]}', b'{"#1": ["1.0"]}', b"{}"])])
-    exchanges = Mock(has_zeros=True, failure=None, lookup_reads=lambda: LogEntry((1, 0), "reads", data=data))
-    seen = TensorReadLog(exchanges, lambda: True)
+    communicator = Mock(has_zeros=True, failure=None, lookup_reads=lambda: LogEntry((1, 0), "reads", data=data))
+    seen = TensorReadLog(communicator, lambda: True)
     with seen_reads(lambda: seen):
         torch.zeros(()).item()
     seen.flush()
-    assert "--resume-changed" in str(exchanges.failure)
+    assert "--resume-changed" in str(communicator.failure)

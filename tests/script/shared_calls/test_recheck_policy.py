@@ -19,7 +19,7 @@ def trials_of(number_at: Callable[[int], int], seconds: float = 1.0) -> list[int
     """Return the calls with a later trial. A trial takes three seconds."""
     schedule, found = recheck_policy.RecheckPolicy(), []
     for call in range(1, 10_001):
-        schedule.see(call, {"number": number_at(call)})
+        schedule.observe_values(call, {"number": number_at(call)})
         if call == 1 or schedule.is_due(call, call * seconds):
             schedule.record_check(call, call * seconds, 3.0, 0, is_same=True)
             found.append(call)

@@ -139,24 +139,24 @@ def test_the_script_sees_what_it_sees_with_python(name: str, width: int) -> None
 def test_a_result_from_the_log_has_its_type_and_attributes(width: int, is_sharded: bool) -> None:
     entries: dict[Position, LogEntry] = {}
     for is_up_to_date in (True, False):
-        exchanges = Logging(entries)
-        exchanges.is_up_to_date = is_up_to_date
-        exchanges.link.view = exchanges.link.view._replace(head=(100,), stepped=(100,))
+        communicator = Logging(entries)
+        communicator.is_up_to_date = is_up_to_date
+        communicator.link.view = communicator.link.view._replace(head=(100,), stepped=(100,))
         if not is_sharded:
-            exchanges.link.view = exchanges.link.view._replace(plan=ShardingPlan())
-        with TorchHooks(lambda: exchanges, HostGroup()).active():  # noqa: B023
+            communicator.link.view = communicator.link.view._replace(plan=ShardingPlan())
+        with TorchHooks(lambda: communicator, HostGroup()).active():  # noqa: B023
             texts, _ = train(scan, width=width)
-        exchanges.link.close()
-    assert exchanges.profiler.signatures[0].whole_seconds == 0
+        communicator.link.close()
+    assert communicator.profiler.signatures[0].replicated_seconds == 0
     assert texts == train(scan, width=width)[0]
 
 
 def test_a_fast_forward_replaces_the_values_of_a_subclass() -> None:
-    exchanges = Logging({})
-    log(exchanges, (1, 0), "head", tagged(torch.ones(3), Scan), is_training=True)
-    exchanges.is_up_to_date = False
-    assert log(exchanges, (1, 0), "head", tagged(torch.zeros(3), Scan), is_training=True).tolist() == [1, 1, 1]
-    exchanges.link.close()
+    communicator = Logging({})
+    log(communicator, (1, 0), "head", tagged(torch.ones(3), Scan), is_training=True)
+    communicator.is_up_to_date = False
+    assert log(communicator, (1, 0), "head", tagged(torch.zeros(3), Scan), is_training=True).tolist() == [1, 1, 1]
+    communicator.link.close()
 
 
 def test_a_large_result_keeps_attributes_of_the_script_and_of_other_operands() -> None:
@@ -185,12 +185,12 @@ def test_a_subclass_changes_the_number_of_a_kind_only_beside_a_plain_tensor() ->
     """Checkpoints of version 0.2.0 have the numbers of plain tensors."""
 
     def numbers(*classes: type[Tensor]) -> list[int]:
-        exchanges, model = Logging({}), nn.Linear(2, 2)
-        with TorchHooks(lambda: exchanges, HostGroup()).active():
+        communicator, model = Logging({}), nn.Linear(2, 2)
+        with TorchHooks(lambda: communicator, HostGroup()).active():
             for each in classes:
                 model(torch.ones(ROWS, 2).as_subclass(each))
-        exchanges.link.close()
-        return [kind.number for kind in exchanges.profiler.signatures]
+        communicator.link.close()
+        return [kind.number for kind in communicator.profiler.signatures]
 
     assert numbers(Picture) == numbers(Tensor)
     assert len({*numbers(Tensor, Picture)}) == 2

@@ -35,15 +35,15 @@ class Model(nn.Module):
         return self.function(self, self.layer(x), y)
 
 
-def trial(model: nn.Module, rows: int = 12) -> ShardingSpec:
+def check(model: nn.Module, rows: int = 12) -> ShardingSpec:
     x, y = torch.arange(4.0 * rows).sin().view(rows, 4), torch.arange(rows) % 3
     return ShardabilityCheck(model, flatten_tree(((x, y), {})), lambda arguments: model(*arguments[0])).run()
 
 
 def test_it_finds_how_each_result_is_joined() -> None:
     model = Model(lambda self, z, y: (z, z.T, z.flatten(), z.sum(), F.cross_entropy(z, y), torch.ones(2)))
-    sharding_spec = trial(model)
-    assert (sharding_spec.obstacle, sharding_spec.cuts, sharding_spec.joins) == (
+    sharding_spec = check(model)
+    assert (sharding_spec.obstacle, sharding_spec.batch_dims, sharding_spec.merge_rules) == (
         "",
         {0: 0, 1: 0},
         (0, 1, 0, "sum", "mean", "same"),
@@ -82,11 +82,11 @@ def test_it_finds_how_each_result_is_joined() -> None:
 def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_cast: bool) -> None:
     torch.manual_seed(0)
     with torch.autocast("cpu", torch.bfloat16, enabled=is_cast):
-        assert trial(Model(function)).obstacle == obstacle
+        assert check(Model(function)).obstacle == obstacle
 
 
 @pytest.mark.parametrize(
-    ("function", "joins"),
+    ("function", "merge_rules"),
     [
         (lambda _, z, y: (z, z.T, F.cross_entropy(z, y)), (0, 1, "mean")),
         (lambda _, z, y: (z.square().sum(), z.sum(0)), ("sum", "sum")),  # its pieces guess other joins
@@ -96,10 +96,10 @@ def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_c
         (lambda _, z, y: z @ z.T, None),
     ],
 )
-def test_a_batch_of_two_shows_joins_and_mixed_gradients(function: Callable[..., Any], joins: object) -> None:
+def test_a_batch_of_two_shows_joins_and_mixed_gradients(function: Callable[..., Any], merge_rules: object) -> None:
     torch.manual_seed(0)
-    sharding_spec = trial(Model(function), rows=2)
-    assert (sharding_spec.obstacle or sharding_spec.joins) == (joins or MIXES_SAMPLES)
+    sharding_spec = check(Model(function), rows=2)
+    assert (sharding_spec.obstacle or sharding_spec.merge_rules) == (merge_rules or MIXES_SAMPLES)
 
 
 def test_a_batch_of_two_with_padding_costs_two_steps() -> None:
@@ -110,17 +110,17 @@ def test_a_batch_of_two_with_padding_costs_two_steps() -> None:
         sizes.append(len(arguments[0][0]))
         return F.cross_entropy(layer(arguments[0][0]).flatten(0, 1), arguments[0][1].flatten())
 
-    assert ShardabilityCheck(layer, flatten_tree(((x, y), {})), compute).run().joins == ("mean",)
+    assert ShardabilityCheck(layer, flatten_tree(((x, y), {})), compute).run().merge_rules == ("mean",)
     assert sizes == [2, 1, 1]
 
 
 def test_a_batch_of_one_is_no_evidence() -> None:
-    assert trial(Model(lambda _, z, y: z - z.mean(0)), rows=1).obstacle == ONE_SAMPLE
+    assert check(Model(lambda _, z, y: z - z.mean(0)), rows=1).obstacle == ONE_SAMPLE
 
 
 def test_it_notices_dropout_and_batch_norm() -> None:
-    sharding_spec = trial(Model(lambda self, z, y: F.dropout(self.norm(z))))
-    assert (sharding_spec.obstacle, sharding_spec.draws, sharding_spec.normalizes) == ("", True, True)
+    sharding_spec = check(Model(lambda self, z, y: F.dropout(self.norm(z))))
+    assert (sharding_spec.obstacle, sharding_spec.uses_rng, sharding_spec.uses_batch_statistics) == ("", True, True)
 
 
 def keep_everything(model: Any, z: Tensor, y: Tensor) -> Tensor:
@@ -141,7 +141,7 @@ def test_it_leaves_no_trace(function: Callable[..., Any]) -> None:
 
     model = Model(function)
     before = state()
-    trial(model)
+    check(model)
     assert state() == before
 
 
@@ -150,8 +150,8 @@ def test_dropout_in_inference_mode_overwrites_no_weight(is_training: bool) -> No
     model = Model(lambda self, z, y: z + F.dropout(self.layer.bias.expand_as(z), 0.0, is_training))
     before = model.layer.bias.clone()
     with torch.inference_mode():
-        sharding_spec = trial(model)
-    assert (sharding_spec.obstacle, sharding_spec.draws) == ("", False)
+        sharding_spec = check(model)
+    assert (sharding_spec.obstacle, sharding_spec.uses_rng) == ("", False)
     assert torch.equal(model.layer.bias, before)
 
 
@@ -165,12 +165,12 @@ def limited(most: int) -> Model:
 
 
 def test_it_uses_fewer_rows_without_memory_and_names_an_exception() -> None:
-    assert trial(limited(10), 64).obstacle == ""
-    assert "OutOfMemoryError (the device is full)" in trial(limited(0)).obstacle
+    assert check(limited(10), 64).obstacle == ""
+    assert "OutOfMemoryError (the device is full)" in check(limited(0)).obstacle
 
 
 def test_shards_have_two_rows_if_one_row_is_squeezed() -> None:
-    sharding_spec = trial(Model(lambda _, z, y: z.squeeze()))
+    sharding_spec = check(Model(lambda _, z, y: z.squeeze()))
     assert (sharding_spec.obstacle, sharding_spec.min_rows) == ("", 2)
 
 

@@ -52,10 +52,10 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.drift import DriftDetector
 from grapevine.script.shared_calls.link import REPORT_SECONDS, DaemonLink
 from grapevine.script.shared_calls.mismatch import MismatchPolicy, verify_checkpoint
-from grapevine.script.shared_calls.positions import LAST, PositionCounter
+from grapevine.script.shared_calls.positions import OUTPUTS_INDEX, PositionCounter
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.profiler import Profiler
-from grapevine.script.shared_calls.reduction.request import RATIO, AllReduceRequest, StreamedAllReduce
+from grapevine.script.shared_calls.reduction.request import RATIO_SEPARATOR, AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
@@ -64,7 +64,7 @@ from grapevine.system.torch_internals import backward_pass_id
 #: A peer that runs out of memory in a forward pass waits this long for another peer's outputs.
 OUT_OF_MEMORY_WAIT_SECONDS: Final = 30.0
 #: The interval at which the fingerprints of replicated forward passes are compared between peers.
-MARK_SECONDS: Final = 1.0
+COMPARISON_SECONDS: Final = 1.0
 NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current weights is left; restart the training"
 
 
@@ -206,7 +206,7 @@ class Communicator:
             self.leave("joined too late: the log of the other peers no longer contains the steps that it must replay")
         if self.drift.source is None and any(isinstance(each, BroadcastWeights) for each in answers):
             self.drift.source = self.slot
-        self.profiler.see(view)
+        self.profiler.handle_reply(view)
         self.on_reply()
         return answers
 
@@ -256,7 +256,7 @@ class Communicator:
     def lookup_reads(self) -> LogEntry | None:
         """Return the log entry with the tensor reads since the last event. The all-reduce entries before it remain available."""
         position = self.positions.reads
-        number = LAST + self.positions.num_all_reduces
+        number = OUTPUTS_INDEX + self.positions.num_all_reduces
         if self.is_up_to_date and not self._has_received(position):
             # This peer loaded the final state of a peer that may have left.
             with self.inside():
@@ -292,7 +292,7 @@ class Communicator:
         """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
         if self.is_up_to_date and self.link.is_open:
             self.link.outbox.append(encode(entry._replace(gap=self.profiler.gap())))
-            is_comparison_due = time.monotonic() > self._fingerprint_sent_at + MARK_SECONDS
+            is_comparison_due = time.monotonic() > self._fingerprint_sent_at + COMPARISON_SECONDS
             if entry.fingerprint and not self.drift.has_replicated_call and is_comparison_due:
                 self._fingerprint_sent_at = time.monotonic()
                 self.link.outbox.append(encode(FingerprintReport(entry.position, entry.fingerprint)))
@@ -458,7 +458,7 @@ class Communicator:
     def _accepts_all_reduce(self, entry: LogEntry, reduction: AllReduceRequest, *, has_sum: bool) -> bool:
         """Return whether this peer can use a logged all-reduce. If the gradients are gone and the others are far ahead, fast-forward."""
         if entry.name != reduction.name:
-            own, other = (name.partition(RATIO)[2] for name in (reduction.name, entry.name))
+            own, other = (name.partition(RATIO_SEPARATOR)[2] for name in (reduction.name, entry.name))
             if own != other and self.is_up_to_date and entry.name.split()[:2] == reduction.name.split()[:2]:
                 self.leave(
                     "has a different value of --compress or --compress-ratio; use the same options on all peers",
@@ -522,7 +522,7 @@ class Communicator:
             can_copy=self.link.view.can_copy,
         )
         if decision.action == "leave":
-            self.leave(decision.problem, is_right=decision.is_right, differs=True)
+            self.leave(decision.problem, has_own_state=decision.has_own_state, differs=True)
         elif decision.action == "copy":
             if decision.problem:
                 self.profiler.set_problem(decision.problem, differs=True)
@@ -539,24 +539,24 @@ class Communicator:
             self.profiler.interrupt()
             self.on_fast_forward()
 
-    def leave(self, why: str, *, is_right: bool = True, differs: bool = False) -> None:
+    def leave(self, why: str, *, has_own_state: bool = True, differs: bool = False) -> None:
         """Leave the cluster, and print the reason on all peers. The script continues alone if its state is correct.
 
         Args:
             why: The reason, worded to follow "peer N".
-            is_right: Whether this peer's state is still what its script would have computed alone.
+            has_own_state: Whether this peer's state is still what its script would have computed alone.
             differs: Whether the reason is a mismatch with the other peers.
 
         Raises:
             ClusterError: If the script can't continue alone with a correct result.
         """
-        continues_alone = is_right and self.is_up_to_date
+        continues_alone = has_own_state and self.is_up_to_date
         message = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if continues_alone else ''}"
         self.profiler.set_problem(f"{why}. It has left the cluster", differs=differs)
         last = self.status._replace(position=self.position, is_up_to_date=False, totals=self.profiler.report()[1])
         self.link.ask(last, Notice(message))
         self.link.close()
-        self.profiler.see(self.link.view)
+        self.profiler.handle_reply(self.link.view)
         self.on_reply()
         if not continues_alone:
             raise ClusterError(message, ExitCode.REFUSED)

@@ -99,8 +99,8 @@ class TorchHooks:
         # The outer key is the id of the module or trainer.
         self._signatures: dict[int, dict[tuple[object, object], CallSignature]] = {}
         self._unread = UnreadCalls()
-        self._replays = RngHistory()
-        self._admission = CheckScheduler()
+        self._rng_history = RngHistory()
+        self._scheduler = CheckScheduler()
         self._placeholders = GradientPlaceholders()
         self._updates = SkippedUpdates(self._placeholders)
         self._weights: bytes | None = None  # a few elements of the weights, read after the last backward pass
@@ -200,12 +200,12 @@ class TorchHooks:
 
     # Forward passes
 
-    def _wrap_module_call(self, call: Method) -> Method:
+    def _wrap_module_call(self, original: Method) -> Method:
         """Return the replacement for `nn.Module.__call__`, which routes forward passes through the engine."""
 
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or not self._should_intercept() or not _is_supported_module(module):
-                return call(module, *args, **options)
+                return original(module, *args, **options)
             if self.skipping is not None:
                 placeholders = self.skipping.placeholders_in((args, options))
                 if placeholders:
@@ -214,17 +214,17 @@ class TorchHooks:
             scope = join_scope()
             if scope is not None and not scope.shares_call(module):
                 if scope.has_trained_part(module):  # this hook intercepts the trained submodule instead
-                    return call(module, *args, **options)
-                return self._call_privately(scope, call, module, args, options)
-            if (work := self._prepare_call(module, args, options)) is None:
-                return call(module, *args, **options)
-            with self._admission.inside(module):
-                return self._run_call(work)
+                    return original(module, *args, **options)
+                return self._call_privately(scope, original, module, args, options)
+            if (call := self._prepare_call(module, args, options)) is None:
+                return original(module, *args, **options)
+            with self._scheduler.inside(module):
+                return self._run_call(call)
 
         return __call__
 
     def _call_privately(
-        self, scope: JoinScope, call: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
+        self, scope: JoinScope, original: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
         """Run the forward pass of a model outside the scope of `grapevine.join`, without sending or logging anything."""
         communicator = self.parts[0]
@@ -233,7 +233,7 @@ class TorchHooks:
             args, options = tree_map_only(LazyResult, LazyResult.materialize, (args, options))
         communicator.drift.record_replicated_call()
         with communicator.inside("script"):
-            result = call(module, *args, **options)
+            result = original(module, *args, **options)
             scope.record_results(leaves, tree_leaves(result))
         return result
 
@@ -263,11 +263,11 @@ class TorchHooks:
             return None
         communicator, pending, fast_forward = self.parts
         arguments = arguments and unwrapped(arguments)
-        work = ModuleCall(
+        call = ModuleCall(
             communicator,
             pending,
             self._unread,
-            self._replays,
+            self._rng_history,
             signature,
             module,
             given,
@@ -275,13 +275,13 @@ class TorchHooks:
             is_training=is_training,
         )
         signature.costs.num_calls += 1
-        work.is_far_behind = fast_forward.is_far_behind
+        call.is_far_behind = fast_forward.is_far_behind
         if arguments is None:
             signature.sharding_spec = ShardingSpec(ARGUMENTS)
-        elif work.is_check_due:
-            self._begin_training(work)
-            work.run_due_check(self._admission)
-        return work
+        elif call.is_check_due:
+            self._begin_training(call)
+            call.run_due_check(self._scheduler)
+        return call
 
     def _new_signature(
         self, owner: Any, key: object, subclasses: object = (), *, is_training: bool, model: nn.Module | None = None
@@ -325,31 +325,31 @@ class TorchHooks:
         ]
         return signature
 
-    def _begin_training(self, work: ShardableCall) -> None:
+    def _begin_training(self, call: ShardableCall) -> None:
         """Rendezvous with the other peers before the first training forward pass."""
-        if work.is_training and not self.has_trained:
+        if call.is_training and not self.has_trained:
             self.has_trained = True
             self.on_first_step()
-            with work.communicator.inside("start waiting"):
-                work.communicator.begin(work.mark, work.name)
-            work.communicator.profiler.begin()
-            if not work.communicator.is_up_to_date:
-                work.communicator.profiler.breakdown.enter("fast_forward")
+            with call.communicator.inside("start waiting"):
+                call.communicator.begin(call.fingerprint, call.name)
+            call.communicator.profiler.begin()
+            if not call.communicator.is_up_to_date:
+                call.communicator.profiler.breakdown.enter("fast_forward")
 
-    def _run_call(self, work: ShardableCall) -> Any:
+    def _run_call(self, call: ShardableCall) -> Any:
         """Give a forward pass its position in the replicated log, run it, and return its result."""
         communicator, pending, fast_forward = self.parts
-        self._begin_training(work)
+        self._begin_training(call)
         self._watch_compiler()
         pending.limit()
-        self._is_new = work.signature.costs.num_calls <= WATCHED_CALLS
-        if work.is_training:
+        self._is_new = call.signature.costs.num_calls <= WATCHED_CALLS
+        if call.is_training:
             self._unread.before_training_call()
-        position = communicator.next_position(is_training=work.is_training)
-        if work.is_training and not fast_forward.optimizers.all() and not communicator.positions.is_nested:
-            self._begin_step_without_optimizer(work.signature)
+        position = communicator.next_position(is_training=call.is_training)
+        if call.is_training and not fast_forward.optimizers.all() and not communicator.positions.is_nested:
+            self._begin_step_without_optimizer(call.signature)
         fast_forward.before_call(position, is_between_passes=not pending)
-        return run_forward(work, position)
+        return run_forward(call, position)
 
     # Backward passes and optimizer steps
 
@@ -395,7 +395,7 @@ class TorchHooks:
             self._weights = None
             pending.step()
             pending.compressing.record_step(optimizer)
-            self._replays.step()
+            self._rng_history.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             self._forget_steps_without_optimizer()
             fast_forward.before_step(optimizer)

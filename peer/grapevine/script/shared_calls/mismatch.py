@@ -32,7 +32,7 @@ OWN_CHECKPOINT: Final = (
     "If the script resumed from its own checkpoint, give this peer the files with which the run began, "
     "or restart all peers from the same checkpoint"
 )
-DIFFERENT: Final = {
+MISMATCH_CAUSES: Final = {
     "settings": "different optimizer options, such as the learning rate",
     "weights": (
         "different weights; it may have been disconnected, or have different labels or options, a faulty device, or a checkpoint of its own"
@@ -43,7 +43,7 @@ DIFFERENT: Final = {
     "labels": "a different loss or different labels; use the same script, options and data on all peers",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
-OTHER_TRAINING: Final = (
+DIFFERENT_RUN: Final = (
     "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
 CHECKPOINT_MISMATCHES: Final = {
@@ -58,7 +58,7 @@ def verify_checkpoint(entry: LogEntry, fingerprint: Fingerprint, name: str) -> N
     cause = "inputs" if entry.name != name else fingerprint.difference(entry.fingerprint or fingerprint)
     if cause:
         advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
-        raise ClusterError(f"{OTHER_TRAINING.format(CHECKPOINT_MISMATCHES[cause])}. {advice}", ExitCode.REFUSED)
+        raise ClusterError(f"{DIFFERENT_RUN.format(CHECKPOINT_MISMATCHES[cause])}. {advice}", ExitCode.REFUSED)
 
 
 class MismatchDecision(NamedTuple):
@@ -68,13 +68,13 @@ class MismatchDecision(NamedTuple):
         is_usable: Whether this peer can use the entry.
         action: Whether it continues, fast-forwards to copy the state of another peer, or leaves the cluster.
         problem: The text for the user, worded to follow "peer N". Empty if there is nothing to report.
-        is_right: Whether the state of a leaving peer is still what its script would have computed alone.
+        has_own_state: Whether the state of a leaving peer is still what its script would have computed alone.
     """
 
     is_usable: bool
     action: Literal["continue", "copy", "leave"] = "continue"
     problem: str = ""
-    is_right: bool = True
+    has_own_state: bool = True
 
 
 class MismatchPolicy:
@@ -146,21 +146,20 @@ class MismatchPolicy:
         elif cause == "inputs" and entry.name == name and self._drift.has_replicated_call:
             cause = "results"
         difference = self._describe_mismatch(cause, is_first=is_first)
-        self._recent_mismatches = [at for at in self._recent_mismatches if at + MISMATCH_WINDOW_CALLS > position[0]] + [
-            position[0]
-        ]
+        self._recent_mismatches = [at for at in self._recent_mismatches if at + MISMATCH_WINDOW_CALLS > position[0]]
+        self._recent_mismatches.append(position[0])
         if copy_may_help and can_copy and len(self._recent_mismatches) <= MAX_STATE_COPIES:
             return MismatchDecision(
                 is_usable=entry.name == name, action="copy", problem="" if is_first else f"has {difference}"
             )
         advice = f". {OWN_CHECKPOINT}" if is_first else ""
         return MismatchDecision(
-            is_usable=False, action="leave", problem=f"has {difference}{advice}", is_right=not has_copied
+            is_usable=False, action="leave", problem=f"has {difference}{advice}", has_own_state=not has_copied
         )
 
     def _describe_mismatch(self, cause: str, *, is_first: bool) -> str:
         """Return what differs on this peer, with the explanations that are still possible."""
-        sentences = [DIFFERENT[cause]]
+        sentences = [MISMATCH_CAUSES[cause]]
         is_data = cause in ("inputs", "results", "labels")
         if not is_first and (is_data or cause == "settings"):
             sentences.append(OWN_CLOCK)

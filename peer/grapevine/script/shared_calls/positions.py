@@ -15,7 +15,7 @@ from grapevine.protocols.shared_calls.messages import (
 )
 
 #: The index at which a forward pass's outputs are logged, after all its nested passes. All-reduces use the indices above it.
-LAST: Final = 1 << 40
+OUTPUTS_INDEX: Final = 1 << 40
 
 
 class PositionCounter:
@@ -56,17 +56,17 @@ class PositionCounter:
         All-reduces are numbered separately from events, because a peer that replicated the forward pass has no all-reduce for it.
         """
         self.num_all_reduces += 1
-        return *self.last_in_scope, LAST + self.num_all_reduces
+        return *self.last_in_scope, OUTPUTS_INDEX + self.num_all_reduces
 
     @property
     def reads(self) -> Position:
         """The log position of the tensor reads since the last event. It follows the event's all-reduces and weight broadcast."""
-        return *self.current[:2], 3 * LAST
+        return *self.current[:2], 3 * OUTPUTS_INDEX
 
     @property
     def batches(self) -> Position:
         """The log position of the batches since the last event. It directly precedes the tensor reads."""
-        return *self.current[:2], 3 * LAST - 1
+        return *self.current[:2], 3 * OUTPUTS_INDEX - 1
 
     @contextmanager
     def scope(self, position: Position) -> Iterator[None]:

@@ -19,7 +19,7 @@ from torch.nn import functional
 
 from grapevine.script.shared_calls.loading.dataset_state import DatasetState
 from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, BatchOutline, UnsupportedValue, decode
-from grapevine.script.shared_calls.loading.placeholder import PlaceholderTensor, mark, tracked_constructors
+from grapevine.script.shared_calls.loading.placeholder import PlaceholderTensor, make_placeholder, tracked_constructors
 from grapevine.script.shared_calls.loading.skipping import LoaderHistory
 
 
@@ -130,7 +130,7 @@ class Origin:
 
 @pytest.fixture
 def x() -> Any:
-    mark(tensor := torch.zeros(4, 10_000), Origin())
+    make_placeholder(tensor := torch.zeros(4, 10_000), Origin())
     return tensor
 
 

@@ -19,7 +19,7 @@ from grapevine.protocols.shared_calls.messages import LogEntry, Position, Replic
 from grapevine.protocols.shared_calls.planning import shard_sizes_for
 from grapevine.script.shared_calls.calls.logged import log
 from grapevine.script.shared_calls.communicator import Communicator
-from grapevine.script.shared_calls.positions import LAST
+from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.script.shared_calls.profile.advice import replicated_account
 from grapevine.script.shared_calls.profile.sharding_spec import NotShardable
 from grapevine.script.shared_calls.profile.signatures import CallSignature
@@ -27,11 +27,11 @@ from grapevine.system.own_process import print_notice
 
 #: `ShardableCall.take` returns this if a log entry is unusable.
 MISSING: Final = object()
-#: A replicated forward pass is logged with its fingerprint if it is among the first FIRST_MARKED, once every MARKED_EVERY passes, and
-#: if it takes longer than MARKED_SECONDS. A peer can start to fast-forward only at such a pass.
-FIRST_MARKED: Final = 4
-MARKED_EVERY: Final = 16
-MARKED_SECONDS: Final = 0.02
+#: A replicated forward pass is logged with its fingerprint if it is among the first FINGERPRINT_FIRST, once every FINGERPRINT_EVERY
+#: passes, and if it takes longer than FINGERPRINT_SECONDS. A peer can start to fast-forward only at such a pass.
+FINGERPRINT_FIRST: Final = 4
+FINGERPRINT_EVERY: Final = 16
+FINGERPRINT_SECONDS: Final = 0.02
 #: The suffix of a log entry's name if the forward pass bypassed the engine (profile/bypass.py).
 BYPASSED: Final = " bypassed"
 NO_MEMORY: Final = (
@@ -78,12 +78,12 @@ class ShardableCall(ABC):
         return self.rows
 
     @cached_property
-    def mark(self) -> Fingerprint:
+    def fingerprint(self) -> Fingerprint:
         """The fingerprint of the weights, inputs and optimizer settings, which peers compare to detect divergence."""
-        return self.communicator.drift.widen(self._fingerprint())
+        return self.communicator.drift.widen(self._compute_fingerprint())
 
     @abstractmethod
-    def _fingerprint(self) -> Fingerprint: ...
+    def _compute_fingerprint(self) -> Fingerprint: ...
 
     def wait_for_device(self) -> None:  # noqa: B027
         """Synchronize the device, so that timings include its queued kernels."""
@@ -136,88 +136,90 @@ def rows_of(division: ShardSizes) -> dict[int, range]:
     return found
 
 
-def run_forward(work: ShardableCall, position: Position) -> Any:
+def run_forward(call: ShardableCall, position: Position) -> Any:
     """Run a forward pass and return its result. If the device runs out of memory, use another peer's outputs and request smaller shards."""
-    communicator = work.communicator
-    work.position = position
-    work.signature.add_call(work.rows, work.work, communicator.profiler.steps, is_training=work.is_training)
+    communicator = call.communicator
+    call.position = position
+    call.signature.add_call(call.rows, call.work, communicator.profiler.steps, is_training=call.is_training)
     try:
-        with communicator.profiler.calling(work.signature, work.work):
-            return _dispatch(work, position)
+        with communicator.profiler.calling(call.signature, call.work):
+            return _dispatch(call, position)
     except torch.OutOfMemoryError as error:
-        if not (work.is_pure and work.num_computing and communicator.is_up_to_date and communicator.link.view.can_copy):
+        if not (call.is_pure and call.num_computing and communicator.is_up_to_date and communicator.link.view.can_copy):
             raise
         traceback.clear_frames(error.__traceback__)  # they hold the activations
         with communicator.inside():
             if (entry := communicator.wait_for(position)) is None:
                 raise
-            costs = work.signature.costs
-            half = max(work.num_computing // 2, 1)
+            costs = call.signature.costs
+            half = max(call.num_computing // 2, 1)
             if not 0 < costs.max_rows <= half:
                 costs.max_rows = half
                 communicator.profiler.report_at_once()
-                print_notice(NO_MEMORY.format(work.num_computing, work.signature.label, half))
+                print_notice(NO_MEMORY.format(call.num_computing, call.signature.label, half))
             if not entry.division:
                 communicator.start_fast_forward()
-            if (result := _result_from_entry(work, entry)) is MISSING:
+            if (result := _result_from_entry(call, entry)) is MISSING:
                 raise
             return result
 
 
-def _dispatch(work: ShardableCall, position: Position) -> Any:
+def _dispatch(call: ShardableCall, position: Position) -> Any:
     """Shard a forward pass or read it from the log if possible. Otherwise replicate it, time it and log its outputs."""
-    communicator = work.communicator
-    signature = work.signature
+    communicator = call.communicator
+    signature = call.signature
     breakdown = communicator.profiler.breakdown
     account = replicated_account(signature)
     bypasses = communicator.profiler.bypass.is_active and communicator.is_up_to_date
     reports_rarely = bypasses or signature.number in communicator.link.view.plan.teams
     entry = communicator.lookup(position, will_exchange=reports_rarely, kind=signature.number)
-    is_bypassed = bypasses if entry is None else entry.name == work.name + BYPASSED
+    is_bypassed = bypasses if entry is None else entry.name == call.name + BYPASSED
     if is_bypassed:
-        return _bypass(work, position)
+        return _bypass(call, position)
     team = communicator.link.view.plan.teams.get(signature.number)
     if team and communicator.is_up_to_date:
         with breakdown.on(breakdown.phase):
-            _ = work.mark  # this waits for earlier kernels, whose time must not count for this forward pass
+            _ = call.fingerprint  # this waits for earlier kernels, whose time must not count for this forward pass
     if entry is not None or team:
         with communicator.inside():
             if team and communicator.is_open(position):
-                entry = _shard_or_veto(work, team)
+                entry = _shard_or_veto(call, team)
             if entry is not None and entry.position == position:
-                result = _result_from_entry(work, entry)
+                result = _result_from_entry(call, entry)
                 if result is not MISSING:
                     return result
-    signature.costs.call_timer.add("whole", work.work)
-    if work.is_training:
+    signature.costs.call_timer.add("whole", call.work)
+    if call.is_training:
         communicator.profiler.replicated_forward_seconds.setdefault(signature, 0.0)
     has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
     has_own_entry = entry is not None and not has_inner_entry
-    may_shard_submodules = work.can_shard_submodules and not (work.is_pure and has_own_entry)
+    may_shard_submodules = call.can_shard_submodules and not (call.is_pure and has_own_entry)
     if may_shard_submodules or (has_inner_entry and not communicator.is_up_to_date):
         with communicator.positions.scope(position), breakdown.on(account):
-            result = work.run_unchanged()
-        return _log(work, (*position, LAST), result)
+            result = call.run_unchanged()
+        return _log(call, (*position, OUTPUTS_INDEX), result)
     with breakdown.on(breakdown.phase):
-        work.wait_for_device()
+        call.wait_for_device()
     began = time.monotonic()
-    work.num_computing = work.rows
+    call.num_computing = call.rows
     with communicator.inside(account):
-        result, data = work.run_replicated() if work.is_pure else (work.run_unchanged(), None)
-        work.wait_for_device()
+        result, data = call.run_replicated() if call.is_pure else (call.run_unchanged(), None)
+        call.wait_for_device()
     seconds = time.monotonic() - began
-    signature.whole_seconds += seconds
-    if work.is_training:
+    signature.replicated_seconds += seconds
+    if call.is_training:
         communicator.profiler.replicated_forward_seconds[signature] += seconds
-    communicator.profiler.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
+    communicator.profiler.add_rows(call.num_samples, call.num_samples, is_training=call.is_training)
     if data is None:
         communicator.drift.record_replicated_call()
-        return _log(work, position, result)
+        return _log(call, position, result)
     was_measured = signature.costs.replicated_rate
-    signature.costs.add_replicated(work.work, seconds)
-    is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
-    fingerprint = work.mark if is_marked and work.is_training and communicator.is_up_to_date else None
-    communicator.record(LogEntry(position, work.name, fingerprint, seconds=seconds, data=join([data])))
+    signature.costs.add_replicated(call.work, seconds)
+    needs_fingerprint = (
+        position[0] <= FINGERPRINT_FIRST or not position[0] % FINGERPRINT_EVERY or seconds > FINGERPRINT_SECONDS
+    )
+    fingerprint = call.fingerprint if needs_fingerprint and call.is_training and communicator.is_up_to_date else None
+    communicator.record(LogEntry(position, call.name, fingerprint, seconds=seconds, data=join([data])))
     communicator.drift.record_replicated_call()
     # Report the first measurement immediately, so that the plan arrives before the next forward pass.
     if signature.costs.replicated_rate and not was_measured and communicator.is_up_to_date:
@@ -227,113 +229,113 @@ def _dispatch(work: ShardableCall, position: Position) -> Any:
     return result
 
 
-def _bypass(work: ShardableCall, position: Position) -> Any:
+def _bypass(call: ShardableCall, position: Position) -> Any:
     """Run a forward pass as without Grapevine. A peer that follows the log must do the same, to draw the same random numbers."""
-    communicator = work.communicator
-    if work.is_training:
-        communicator.profiler.replicated_forward_seconds.setdefault(work.signature, 0.0)
-    with communicator.inside(replicated_account(work.signature)):
-        result = work.run_unchanged()
-    communicator.profiler.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
+    communicator = call.communicator
+    if call.is_training:
+        communicator.profiler.replicated_forward_seconds.setdefault(call.signature, 0.0)
+    with communicator.inside(replicated_account(call.signature)):
+        result = call.run_unchanged()
+    communicator.profiler.add_rows(call.num_samples, call.num_samples, is_training=call.is_training)
     communicator.drift.record_replicated_call()
-    return log(communicator, position, work.name + BYPASSED, result, is_training=work.is_training)
+    return log(communicator, position, call.name + BYPASSED, result, is_training=call.is_training)
 
 
-def _shard_or_veto(work: ShardableCall, team: dict[int, float]) -> LogEntry | None:
+def _shard_or_veto(call: ShardableCall, team: dict[int, float]) -> LogEntry | None:
     """Shard a forward pass as the leader planned, and return its log entry if there is one.
 
     A peer that can't shard it sends a veto. Then all peers replicate it, and adopt that peer's reason.
     """
-    communicator = work.communicator
-    signature = work.signature
-    answer = _run_sharded(work, team)
-    if answer is None and communicator.is_open(work.position):
+    communicator = call.communicator
+    signature = call.signature
+    answer = _run_sharded(call, team)
+    if answer is None and communicator.is_open(call.position):
         answer = communicator.veto(
-            work.position, signature.number, signature.sharding_spec.obstacle if signature.sharding_spec else ""
+            call.position, signature.number, signature.sharding_spec.obstacle if signature.sharding_spec else ""
         )
     if not isinstance(answer, Replicate):
         return answer
     if answer.obstacle and signature.sharding_spec is not None and not signature.sharding_spec.obstacle:
         signature.refuse(answer.obstacle)
-    return communicator.lookup(work.position)  # a peer that is ahead can have an entry from a previous leader
+    return communicator.lookup(call.position)  # a peer that is ahead can have an entry from a previous leader
 
 
-def _run_sharded(work: ShardableCall, team: dict[int, float]) -> LogEntry | Replicate | None:
+def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Replicate | None:
     """Compute this peer's shard and all-gather the outputs.
 
     Args:
-        work: The forward pass.
+        call: The forward pass.
         team: Each peer's share of the batch.
 
     Returns:
         The log entry with all outputs, the leader's decision to replicate, or None if this peer can't shard the pass.
     """
-    communicator = work.communicator
-    signature = work.signature
-    if signature.sharding_spec is None or signature.sharding_spec.obstacle or signature.is_whole or not work.is_pure:
+    communicator = call.communicator
+    signature = call.signature
+    if signature.sharding_spec is None or signature.sharding_spec.obstacle or signature.is_whole or not call.is_pure:
         return None
-    division = shard_sizes_for(team, work.rows, communicator.profiler.min_rows(signature))
-    if len(division) < 2 or not work.prepare():
+    division = shard_sizes_for(team, call.rows, communicator.profiler.min_rows(signature))
+    if len(division) < 2 or not call.prepare():
         return None
     done: dict[range, tuple[bytes, bool]] = {}
 
     def compute(shard: int, division: ShardSizes) -> tuple[bytes, bool]:
         if (rows := rows_of(division)[shard]) not in done:
             began = time.monotonic()
-            work.num_computing = len(rows)
+            call.num_computing = len(rows)
             with communicator.profiler.breakdown.on("shards again" if done else "shards"):
-                done[rows] = work.shard(rows)
+                done[rows] = call.shard(rows)
             seconds = time.monotonic() - began
-            fraction = len(rows) / work.rows
+            fraction = len(rows) / call.rows
             if len(done) == 1:
-                signature.costs.add_shard(work.work * fraction, seconds)
+                signature.costs.add_shard(call.work * fraction, seconds)
                 communicator.profiler.add_shard(signature, fraction, seconds)
-            communicator.profiler.add_rows(len(rows), 0, is_training=work.is_training)
+            communicator.profiler.add_rows(len(rows), 0, is_training=call.is_training)
         return done[rows]
 
     try:
         return communicator.gather(
-            ShardReport(work.position, work.name, work.mark, signature.number, division), compute
+            ShardReport(call.position, call.name, call.fingerprint, signature.number, division), compute
         )
     except NotShardable as error:
         signature.refuse(error.args[0])
         return None
 
 
-def _result_from_entry(work: ShardableCall, entry: LogEntry) -> Any:
+def _result_from_entry(call: ShardableCall, entry: LogEntry) -> Any:
     """Return the result from a log entry and update the statistics. Return `MISSING` if this peer must compute the pass itself."""
-    communicator = work.communicator
-    costs = work.signature.costs
+    communicator = call.communicator
+    costs = call.signature.costs
     may_skip = communicator.link.view.may_skip and entry.fingerprint is not None
-    if not work.is_pure or (communicator.is_up_to_date and not entry.division and not may_skip):
+    if not call.is_pure or (communicator.is_up_to_date and not entry.division and not may_skip):
         return MISSING
-    if not communicator.accepts(entry, work.name, lambda: work.mark, is_training=work.is_training):
+    if not communicator.accepts(entry, call.name, lambda: call.fingerprint, is_training=call.is_training):
         return MISSING
     if not entry.division:
         communicator.start_fast_forward()
-    elif sum(entry.division.values()) != work.rows:
+    elif sum(entry.division.values()) != call.rows:
         return MISSING
-    result = work.take(entry)
+    result = call.take(entry)
     if result is not MISSING:
-        communicator.profiler.add_rows(0, work.rows, is_training=work.is_training)
+        communicator.profiler.add_rows(0, call.rows, is_training=call.is_training)
         has_own_shard = communicator.slot in entry.sources.values()
         if has_own_shard and communicator.is_up_to_date:
-            costs.call_timer.add("shared", work.work)
+            costs.call_timer.add("shared", call.work)
         else:
-            costs.call_timer.add("logged" if entry.division else "skipped", work.work)
+            costs.call_timer.add("logged" if entry.division else "skipped", call.work)
         if not has_own_shard:
-            communicator.profiler.add_remote_pass(work.signature, work.work)
+            communicator.profiler.add_remote_pass(call.signature, call.work)
         if entry.division and communicator.is_up_to_date:
-            communicator.profiler.add_sharded(work.signature)
+            communicator.profiler.add_sharded(call.signature)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared += 1
             costs.num_exchanges += 1
     return result
 
 
-def _log(work: ShardableCall, position: Position, result: Any) -> Any:
+def _log(call: ShardableCall, position: Position, result: Any) -> Any:
     """Log the result of a pass that every peer must run. A fast-forwarding peer instead overwrites it with the logged values."""
-    return log(work.communicator, position, work.name, result, is_training=work.is_training)
+    return log(call.communicator, position, call.name, result, is_training=call.is_training)
 
 
 def size_of(tensors: list[Tensor]) -> int:

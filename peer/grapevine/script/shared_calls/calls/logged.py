@@ -44,7 +44,7 @@ def _pack(result: Any, *, is_training: bool) -> bytes:
     """Serialize a result, without the values of large tensors."""
     tensors = _tensors(result)
     chosen = select_eager_outputs([each.nbytes for each in tensors], (), is_training=is_training)
-    return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
+    return pack([describe(each, is_eager=is_eager) for each, is_eager in zip(tensors, chosen, strict=True)])
 
 
 def _replace(result: Any, data: bytes) -> bool:

@@ -27,7 +27,7 @@ from grapevine.script.shared_calls.calls.rng_history import (
 from grapevine.script.shared_calls.calls.sharded_call import ShardedCall, ShardedOutput
 from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
-from grapevine.script.shared_calls.checks.joins import weight_of
+from grapevine.script.shared_calls.checks.merge_rules import weight_of
 from grapevine.script.shared_calls.checks.scheduler import CheckScheduler
 from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
 from grapevine.script.shared_calls.checks.watch import StateWatcher
@@ -83,7 +83,7 @@ class ModuleCall(ShardableCall):
         communicator: The interface to the other peers.
         pending: The gradients that await the next all-reduce.
         unread: Tracks large outputs that are not gathered yet.
-        replays: The random seeds of recent forward passes.
+        rng_history: The random seeds of recent forward passes.
         signature: The call signature.
         module: The module that the script calls.
         given: The script's `(args, kwargs)`.
@@ -99,7 +99,7 @@ class ModuleCall(ShardableCall):
         communicator: Communicator,
         pending: PendingGradients,
         unread: UnreadCalls,
-        replays: RngHistory,
+        rng_history: RngHistory,
         signature: CallSignature,
         module: nn.Module,
         given: Any,
@@ -115,7 +115,7 @@ class ModuleCall(ShardableCall):
         self._given = given
         self._arguments = arguments
         self._unread = unread
-        self._replays = replays
+        self._rng_history = rng_history
         self._device = next(module.parameters()).device
         self._is_checked = self.is_far_behind = False
         self._shards: ShardRunner | None = None
@@ -127,14 +127,14 @@ class ModuleCall(ShardableCall):
         if (
             self._arguments is not None
             and self.signature.sharding_spec is not None
-            and self.signature.sharding_spec.cuts
+            and self.signature.sharding_spec.batch_dims
         ):
-            place, dim = next(iter(self.signature.sharding_spec.cuts.items()))
+            place, dim = next(iter(self.signature.sharding_spec.batch_dims.items()))
             self.rows = self._arguments.leaves[place].shape[dim]
 
     @property
     def num_samples(self) -> int:
-        if self._spec.cuts:
+        if self._spec.batch_dims:
             return self.rows
         given = *self._given[0], *self._given[1].values(), *self._inputs
         return next((each.size(0) for each in given if isinstance(each, Tensor) and each.dim()), 1)
@@ -150,18 +150,18 @@ class ModuleCall(ShardableCall):
     def is_check_due(self) -> bool:
         """Whether a scheduled shardability check is due. A peer that is far behind only needs to know that it may skip the pass."""
         signature = self.signature
-        if self.is_far_behind and signature.sharding_spec is not None and signature.sharding_spec.form is not None:
+        if self.is_far_behind and signature.sharding_spec is not None and signature.sharding_spec.structure is not None:
             return False
         return signature.costs.num_calls >= signature.due and not signature.is_whole
 
-    def run_due_check(self, admission: CheckScheduler) -> None:
+    def run_due_check(self, scheduler: CheckScheduler) -> None:
         """Run the check that `is_check_due` asks for, or postpone it on all peers."""
         signature = self.signature
         module = self._module
         is_training = self.is_training
-        if admission.is_free(signature, module, is_training=is_training):
+        if scheduler.is_free(signature, module, is_training=is_training):
             self._run_check(is_free=True)
-        elif self._repeats_shards or admission.admits(self.communicator, signature, module, is_training=is_training):
+        elif self._repeats_shards or scheduler.admits(self.communicator, signature, module, is_training=is_training):
             self._run_check()
         else:
             signature.postpone()
@@ -169,8 +169,8 @@ class ModuleCall(ShardableCall):
     @property
     def _repeats_shards(self) -> bool:
         """Whether the script restored the generator to repeat a checked pass. Only a checked pass can do that, so the check can't wait."""
-        drawn = None if self.signature.draws is False else self._replays.find(self._rng_state)
-        return drawn is not None and drawn.chance is not None
+        rng_record = None if self.signature.uses_rng is False else self._rng_history.find(self._rng_state)
+        return rng_record is not None and rng_record.seeds is not None
 
     def _recheck(self, required_samples: Sequence[int] = ()) -> bool:
         """Run a check that must precede the next shard, and return whether it passed."""
@@ -199,10 +199,10 @@ class ModuleCall(ShardableCall):
         profiler = self.communicator.profiler
         began = time.monotonic()
         with self.communicator.inside("trials"):
-            trial = ShardabilityCheck(
+            check = ShardabilityCheck(
                 self._module, self._arguments, lambda given: _call(self._module, given), profiler.min_batch_norm
             )
-            sharding_spec = trial.run(before, required_samples)
+            sharding_spec = check.run(before, required_samples)
             watch = None if sharding_spec.obstacle else StateWatcher(list(self._module.modules()))
         seconds = time.monotonic() - began
         costs = signature.costs
@@ -224,7 +224,7 @@ class ModuleCall(ShardableCall):
             costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same
         )
         if watch is not None:
-            signature.recheck_policy.see(costs.num_calls, self._watched_scalars(watch))
+            signature.recheck_policy.observe_values(costs.num_calls, self._watched_scalars(watch))
         if not is_same:
             self._shards = None
         self._is_checked = True
@@ -250,7 +250,7 @@ class ModuleCall(ShardableCall):
         costs = self.signature.costs
         sharding_spec = self._spec
         recheck_policy.observe_options(watch.switches(self._arguments.leaves, sharding_spec.counters))
-        recheck_policy.see(costs.num_calls, self._watched_scalars(watch))
+        recheck_policy.observe_values(costs.num_calls, self._watched_scalars(watch))
         if recheck_policy.is_urgent or self.rows > GROWTH * sharding_spec.num_rows:
             return True
         is_due = recheck_policy.is_due(costs.num_calls, costs.forward + costs.backward)
@@ -264,7 +264,7 @@ class ModuleCall(ShardableCall):
         """
         before = self._spec
         shards = self._shards
-        self.signature.recheck_policy.see(self.signature.costs.num_calls, {"nodes": shard.num_nodes})
+        self.signature.recheck_policy.observe_values(self.signature.costs.num_calls, {"nodes": shard.num_nodes})
         if self.signature.recheck_policy.is_urgent and shards is not None:
             if self._is_over_budget:
                 shards.watch.undo_shard()
@@ -276,7 +276,7 @@ class ModuleCall(ShardableCall):
 
     # Replicated forward passes
 
-    def _fingerprint(self) -> Fingerprint:
+    def _compute_fingerprint(self) -> Fingerprint:
         return fingerprint(self.communicator.settings, self._inventory.parameters, self._inputs)
 
     @cached_property
@@ -289,19 +289,19 @@ class ModuleCall(ShardableCall):
         return self.signature.inventory
 
     def wait_for_device(self) -> None:
-        if self._spec.cuts:  # otherwise it can't be sharded, and the planner does not need its duration
+        if self._spec.batch_dims:  # otherwise it can't be sharded, and the planner does not need its duration
             synchronize(self._device)
 
     @property
     def is_pure(self) -> bool:
         # Activation checkpointing repeats a call without gradients, and needs the script's own generator to get the same noise.
-        return self._spec.form is not None and (self.is_training or not self._spec.draws) and not self._repeated
+        return self._spec.structure is not None and (self.is_training or not self._spec.uses_rng) and not self._repeated
 
     @property
     def can_shard_submodules(self) -> bool:
         is_generating = self._arguments is None and not self.is_training  # with a cache, in many short calls
         may_be_shardable = self._spec.obstacle in ("", ONE_SAMPLE, CONSTANT_OUTPUTS, UNCHECKED)
-        needs_generator = self._repeated is not None and self._repeated.chance is None
+        needs_generator = self._repeated is not None and self._repeated.seeds is None
         return bool(own_children(self._module)) and not (is_generating or may_be_shardable or needs_generator)
 
     @cached_property
@@ -312,31 +312,31 @@ class ModuleCall(ShardableCall):
     @cached_property
     def _repeated(self) -> RngRecord | None:
         """The earlier forward pass that started from the same generator state, and whose random numbers must be repeated."""
-        return None if self.signature.draws is False else self._replays.find(self._rng_state)
+        return None if self.signature.uses_rng is False else self._rng_history.find(self._rng_state)
 
     @property
     def _seeds(self) -> CallSeeds:
         """The random seeds of this forward pass, which are equal on all peers."""
-        if self._repeated is not None and self._repeated.chance is not None:
-            return self._repeated.chance
-        seed = seed_from_generator() if self.signature.draws else number_of(torch.initial_seed(), self.position)
-        return CallSeeds(seed, self.communicator.profiler.steps if self._spec.normalizes else None)
+        if self._repeated is not None and self._repeated.seeds is not None:
+            return self._repeated.seeds
+        seed = seed_from_generator() if self.signature.uses_rng else number_of(torch.initial_seed(), self.position)
+        return CallSeeds(seed, self.communicator.profiler.steps if self._spec.uses_batch_statistics else None)
 
-    def _record_rng_use(self, chance: CallSeeds, pieces: Sequence[range] = ()) -> None:
+    def _record_rng_use(self, seeds: CallSeeds, shard_ranges: Sequence[range] = ()) -> None:
         """Record the seeds and advance the script's generator, if this forward pass uses random numbers."""
-        if self.signature.draws or self._repeated:
+        if self.signature.uses_rng or self._repeated:
             if not self._repeated:
-                self._replays.add(self._rng_state, RngRecord(chance, pieces))
-            advance(self._device, chance.seed)
+                self._rng_history.add(self._rng_state, RngRecord(seeds, shard_ranges))
+            advance(self._device, seeds.seed)
 
     def run_unchanged(self) -> Any:
         repeated = self._repeated
-        if repeated is not None and repeated.chance is not None and not self.can_shard_submodules:
-            return self._repeat(repeated.pieces)
+        if repeated is not None and repeated.seeds is not None and not self.can_shard_submodules:
+            return self._repeat(repeated.shard_ranges)
         result = self._run_timed() if self._is_estimated else _call(self._module, self._given)
-        may_draw = not (repeated or self.can_shard_submodules or self.signature.draws is False)
+        may_draw = not (repeated or self.can_shard_submodules or self.signature.uses_rng is False)
         if may_draw and rng_state_hash(self._device) != self._rng_state:
-            self._replays.add(self._rng_state, RngRecord())
+            self._rng_history.add(self._rng_state, RngRecord())
         return result
 
     @property
@@ -353,22 +353,24 @@ class ModuleCall(ShardableCall):
         self.signature.unchecked_seconds = time.monotonic() - began
         return result
 
-    def _repeat(self, pieces: Sequence[range]) -> Any:
+    def _repeat(self, shard_ranges: Sequence[range]) -> Any:
         """Compute all shards of an earlier forward pass on this peer, so that each sample gets the same random numbers again."""
         result = MISSING
-        if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._spec.obstacle and self.prepare():
+        if len(shard_ranges) > 1 and shard_ranges[-1].stop == self.rows and not self._spec.obstacle and self.prepare():
             with suppress(NotShardable):
-                result = self._assemble([self.shard(rows)[0] for rows in pieces], pieces, {})
+                result = self._assemble([self.shard(rows)[0] for rows in shard_ranges], shard_ranges, {})
         return self._run_seeded() if result is MISSING else result
 
     def _run_seeded(self) -> Any:
         """Compute the full batch with a private random seed, so that a peer that skips this pass keeps the same generator state."""
-        chance = self._seeds
+        seeds = self._seeds
         first = next_node_number()
-        with seeded_rng(self._device, number_of(chance.seed, 0)):
+        with seeded_rng(self._device, number_of(seeds.seed, 0)):
             result = _call(self._module, self._given)
-        self.signature.recheck_policy.see(self.signature.costs.num_calls, {"nodes": next_node_number() - first})
-        self._record_rng_use(chance)
+        self.signature.recheck_policy.observe_values(
+            self.signature.costs.num_calls, {"nodes": next_node_number() - first}
+        )
+        self._record_rng_use(seeds)
         return result
 
     def run_replicated(self) -> tuple[Any, bytes]:
@@ -376,23 +378,23 @@ class ModuleCall(ShardableCall):
         assert self._arguments is not None
         try:
             tree = flatten_tree(result, objects=True)
-            form = OutputStructure.of(tree, self._arguments)
+            structure = OutputStructure.of(tree, self._arguments)
         except OpaqueValue:
             return result, pack([], False)
         tensors = tensors_of(tree)
-        chosen = self._select_eager_outputs(form, [each.nbytes for each in tensors])
+        chosen = self._select_eager_outputs(structure, [each.nbytes for each in tensors])
         if not self.signature.costs.num_shared:
             self.signature.costs.result_bytes = float(
-                sum(each.nbytes for each, travels in zip(tensors, chosen, strict=True) if travels)
+                sum(each.nbytes for each, is_eager in zip(tensors, chosen, strict=True) if is_eager)
             )
-        is_usual = self._spec.form is not None and form.matches(self._spec.form)
+        is_usual = self._spec.structure is not None and structure.matches(self._spec.structure)
         return result, pack(
-            [describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)], is_usual
+            [describe(each, is_eager=is_eager) for each, is_eager in zip(tensors, chosen, strict=True)], is_usual
         )
 
-    def _select_eager_outputs(self, form: OutputStructure, sizes: Sequence[int]) -> list[bool]:
+    def _select_eager_outputs(self, structure: OutputStructure, sizes: Sequence[int]) -> list[bool]:
         """Return for each output whether it is small enough to be sent immediately."""
-        in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
+        in_objects = {number for number, place in enumerate(structure.places) if place in structure.tree.in_objects}
         return select_eager_outputs(sizes, in_objects, is_training=self.is_training)
 
     # Sharded forward passes
@@ -426,7 +428,7 @@ class ModuleCall(ShardableCall):
         may_need_check = not (self._is_checked or self.is_far_behind)
         if may_need_check and self._needs_recheck(shards.watch) and not self._recheck():
             return False
-        if "mean" in self._spec.joins and not self._find_sample_weights(self._arguments.leaves):
+        if "mean" in self._spec.merge_rules and not self._find_sample_weights(self._arguments.leaves):
             return False
         return bool(self._spec.num_rows) and self.rows == shards.size and self._make_shards() is not None
 
@@ -436,7 +438,7 @@ class ModuleCall(ShardableCall):
         If the candidate counting rules disagree on this batch, one more check tries to tell them apart.
         """
         for is_last in (False, True):
-            self._sample_weights, disagreement = counts.weights_of(self._spec.counts, leaves, self._spec.cuts)
+            self._sample_weights, disagreement = counts.weights_of(self._spec.counts, leaves, self._spec.batch_dims)
             if float(disagreement.max()) <= AGREEMENT:
                 break
             if is_last:  # otherwise every forward pass would trigger a check
@@ -451,40 +453,46 @@ class ModuleCall(ShardableCall):
     def shard(self, rows: range) -> tuple[bytes, bool]:
         sharding_spec = self._spec
         assert self._shards is not None
-        assert sharding_spec.form is not None
+        assert sharding_spec.structure is not None
         shard = self._shards.compute_and_keep(rows)
         fraction = len(rows) / self.rows
         self._check_graph(shard)
-        pairs = list(zip(shard.results, sharding_spec.joins, strict=True))
+        pairs = list(zip(shard.results, sharding_spec.merge_rules, strict=True))
         if any(
-            isinstance(join, int) and (result.dim() <= join or result.shape[join] % len(rows)) for result, join in pairs
+            isinstance(merge_rule, int) and (result.dim() <= merge_rule or result.shape[merge_rule] % len(rows))
+            for result, merge_rule in pairs
         ):
             raise NotShardable(RESULTS)
         sizes = [
-            result.nbytes // len(rows) * self.rows if isinstance(join, int) else result.nbytes for result, join in pairs
+            result.nbytes // len(rows) * self.rows if isinstance(merge_rule, int) else result.nbytes
+            for result, merge_rule in pairs
         ]
         share = (
-            float(self._shards.slice_of(self._sample_weights, 0, rows).sum()) if "mean" in sharding_spec.joins else 0.0
+            float(self._shards.slice_of(self._sample_weights, 0, rows).sum())
+            if "mean" in sharding_spec.merge_rules
+            else 0.0
         )
         results = []
-        for (result, join), travels in zip(pairs, self._select_eager_outputs(sharding_spec.form, sizes), strict=True):
+        for (result, merge_rule), is_eager in zip(
+            pairs, self._select_eager_outputs(sharding_spec.structure, sizes), strict=True
+        ):
             fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
-            if not (travels or fits_float32) or result.is_complex():
+            if not (is_eager or fits_float32) or result.is_complex():
                 raise NotShardable("it has large outputs that float32 can't represent")
-            if isinstance(join, int):
-                dim = join
+            if isinstance(merge_rule, int):
+                dim = merge_rule
             else:
-                dim = SAME if join == "same" else ADDED
-            results.append(describe(result, travels=travels, dim=dim, weight=weight_of(join, share, fraction)))
+                dim = SAME if merge_rule == "same" else ADDED
+            results.append(describe(result, is_eager=is_eager, dim=dim, weight=weight_of(merge_rule, share, fraction)))
         if shard.statistics:
             flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
             vector = torch.cat([each.to(self._shards.device) for each in flat])
-            results.append(describe(vector, travels=True, dim=ADDED, weight=fraction))
+            results.append(describe(vector, is_eager=True, dim=ADDED, weight=fraction))
         if all(each.value is None or each.value.is_cpu for each in results):
             self.wait_for_device()
         results = on_host(results)
         checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
-        data = pack(results, [self._shards.chance.shuffle])
+        data = pack(results, [self._shards.seeds.shuffle])
         has_nan = any(each is not None and each.isnan().any() for each in checked)
         return data, not has_nan
 
@@ -507,14 +515,14 @@ class ModuleCall(ShardableCall):
         Returns:
             The module's result, or `MISSING` if the outputs are invalid, incomplete or inconsistent.
         """
-        form = self._spec.form
+        structure = self._spec.structure
         is_up_to_date = self.communicator.is_up_to_date
         is_sharded = bool(sources) or len(shard_ranges) > 1
         try:
             unpacked = [unpack(each) for each in data]
         except ValueError:
             return MISSING
-        if form is None or len(unpacked) != len(shard_ranges):
+        if structure is None or len(unpacked) != len(shard_ranges):
             return MISSING
         # `extra` is [shuffle seed] for a shard. For a replicated pass, it is whether the outputs have the expected structure.
         if not all(extra and extra == unpacked[0][1] for _, extra in unpacked):
@@ -523,14 +531,14 @@ class ModuleCall(ShardableCall):
         if shards is None:
             return MISSING
         if self.is_far_behind and is_sharded:  # drop the running statistics, which arrive later with the model state
-            unpacked = [(results[: len(form.places)], extra) for results, extra in unpacked]
-        count = len(form.places)
+            unpacked = [(results[: len(structure.places)], extra) for results, extra in unpacked]
+        count = len(structure.places)
         if is_sharded and not self.is_far_behind and shards.statistics:
             count += 1  # the running statistics follow the outputs, as one vector
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
         columns = list(zip(*(results for results, _ in unpacked), strict=True))
-        if any(each.travels and each.value is None for column in columns for each in column):
+        if any(each.is_eager and each.value is None for column in columns for each in column):
             if is_up_to_date:
                 return MISSING
             self.communicator.has_zeros = True
@@ -539,28 +547,28 @@ class ModuleCall(ShardableCall):
             return MISSING
         match unpacked[0][1]:
             case [int(shuffle)]:
-                shards.chance = shards.chance._replace(shuffle=shuffle % (1 << 63))
+                shards.seeds = shards.seeds._replace(shuffle=shuffle % (1 << 63))
             case _ if is_sharded:
-                shards.chance = shards.chance._replace(shuffle=None)
+                shards.seeds = shards.seeds._replace(shuffle=None)
         if sources and self.signature.first_unchecked_step is None and not self._is_checked:
             self.signature.first_unchecked_step = self.communicator.profiler.steps + 1
-        self._record_rng_use(shards.chance, shard_ranges)
+        self._record_rng_use(shards.seeds, shard_ranges)
         shards.kept = {
             rows: shard for rows, shard in shards.kept.items() if sources.get(rows) == self.communicator.slot
         }
         call = ShardedCall(self.communicator, self._pending, self.signature, shards, sources, shard_ranges)
-        if count > len(form.places):
+        if count > len(structure.places):
             vector = upload(_merge(columns.pop()), shards.device)
             values = vector.split_with_sizes([each.numel() for each in shards.statistics])
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
         assert self._arguments is not None
         tensors = [  # a `LazyResult` can't take on a tensor subclass, so gather such outputs now
-            each.materialize() if isinstance(each, LazyResult) and not form.is_plain(number) else each
+            each.materialize() if isinstance(each, LazyResult) and not structure.is_plain(number) else each
             for number, each in enumerate(self._attach_outputs(call, columns))
         ]
-        result = form.build(tensors, self._arguments)
-        if not self._spec.fills:
+        result = structure.build(tensors, self._arguments)
+        if not self._spec.fills_input_dict:
             return result
         filled = self._given[0][0]
         for key in filled.keys() - result.keys():
@@ -574,23 +582,23 @@ class ModuleCall(ShardableCall):
         results: dict[int, Tensor] = {}
         tokens: dict[int, list[Tensor]] = {}
         token = call.token([each for each in self._inputs if each.requires_grad])
-        earlier = set().union(*sharding_spec.depends.values())
+        earlier = set().union(*sharding_spec.output_dependencies.values())
         needs = {
-            number: sharding_spec.depends.get(number, ())
+            number: sharding_spec.output_dependencies.get(number, ())
             for number in range(len(columns))
             if number not in sharding_spec.output_aliases
         }
-        for number in [*(each for each in needs if not needs[each]), *sharding_spec.depends]:
+        for number in [*(each for each in needs if not needs[each]), *sharding_spec.output_dependencies]:
             column = columns[number]
             first = columns[number][0]
             device = torch.device("cpu") if number in sharding_spec.on_host else call.shards.device
             before = [*token, *(each for other in needs[number] for each in tokens[other])]
             if not first.requires_grad:
                 before = []
-            weights = {rows: each.weight for rows, each in zip(call.pieces, column, strict=True)}
+            weights = {rows: each.weight for rows, each in zip(call.shard_ranges, column, strict=True)}
             output = ShardedOutput(partial(_result_of, number), first.dim, weights)
-            if first.travels:
-                value = upload(call.shards.in_batch_order(_merge(column), first.dim, call.pieces), device)
+            if first.is_eager:
+                value = upload(call.shards.in_batch_order(_merge(column), first.dim, call.shard_ranges), device)
                 results[number] = call.attach(before, output, value)
                 tokens[number] = call.dependency_token(token, output, results[number]) if number in earlier else []
             else:
@@ -620,9 +628,9 @@ def _can_merge(column: Sequence[PackedResult], shard_ranges: Sequence[range]) ->
     """Return whether the shards' versions of one output are consistent, so that they can be merged."""
     first = column[0]
     dim = column[0].dim
-    layout = first.dtype, dim, first.travels, first.requires_grad, len(first.shape)
+    layout = first.dtype, dim, first.is_eager, first.requires_grad, len(first.shape)
     for each, rows in zip(column, shard_ranges, strict=True):
-        if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != layout:
+        if (each.dtype, each.dim, each.is_eager, each.requires_grad, len(each.shape)) != layout:
             return False
         for axis, (size, first_size) in enumerate(zip(each.shape, first.shape, strict=True)):
             # The batch dimension must be proportional to the number of samples.

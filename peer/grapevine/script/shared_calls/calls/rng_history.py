@@ -38,12 +38,12 @@ class RngRecord(NamedTuple):
     """What is needed to repeat the random numbers of a forward pass.
 
     Attributes:
-        chance: Its seeds, or None if it used the script's generator.
-        pieces: The sample ranges of its shards.
+        seeds: Its seeds, or None if it used the script's generator.
+        shard_ranges: The sample ranges of its shards.
     """
 
-    chance: CallSeeds | None = None
-    pieces: Sequence[range] = ()
+    seeds: CallSeeds | None = None
+    shard_ranges: Sequence[range] = ()
 
 
 def seed_from_generator() -> int:
@@ -79,10 +79,10 @@ class RngHistory:
     def find(self, state: int) -> RngRecord | None:
         return self._new.get(state, self._old.get(state))
 
-    def add(self, state: int, drawn: RngRecord) -> None:
+    def add(self, state: int, rng_record: RngRecord) -> None:
         if len(self._new) >= MAX_CALLS:
             self.step()
-        self._new[state] = drawn
+        self._new[state] = rng_record
 
     def step(self) -> None:
         """Start a new step, and forget the oldest one."""

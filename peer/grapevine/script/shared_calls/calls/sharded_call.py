@@ -81,7 +81,7 @@ class ShardedCall:
         signature: The call signature.
         shards: Computes any shard on this peer.
         sources: The peer that computed each shard, by sample range. Empty if every peer computes all shards.
-        pieces: The sample ranges of all shards.
+        shard_ranges: The sample ranges of all shards.
         large_results: Weak references to the outputs that are a `LazyResult`.
         was_exact: Whether this peer had current weights during the forward pass, rather than fast-forwarding.
     """
@@ -93,13 +93,13 @@ class ShardedCall:
         signature: CallSignature,
         shards: ShardRunner,
         sources: Mapping[range, int],
-        pieces: Sequence[range],
+        shard_ranges: Sequence[range],
     ) -> None:
         self.communicator = communicator
         self.signature = signature
         self.shards = shards
         self.sources = sources
-        self.pieces = pieces
+        self.shard_ranges = shard_ranges
         self._pass = _BackwardState(-1)
         self.large_results: list[weakref.ref[Any]] = []
         self.was_exact = communicator.is_up_to_date
@@ -161,7 +161,7 @@ class ShardedCall:
                     self.signature.costs.result_bytes += 4 * sum(sizes)
             elif self.communicator.is_up_to_date:
                 total = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
-                write(self.pieces, total)
+                write(self.shard_ranges, total)
             else:
                 total = None
             if total is None:
@@ -171,7 +171,7 @@ class ShardedCall:
                 for part, each in zip(total.split_with_sizes(sizes), like, strict=True)
             ]
             return [
-                self.shards.in_batch_order(part.view(each.shape), dim, self.pieces).to(
+                self.shards.in_batch_order(part.view(each.shape), dim, self.shard_ranges).to(
                     each.device, each.dtype, copy=True
                 )
                 for part, each, dim in zip(parts, like, dims, strict=True)
@@ -205,9 +205,9 @@ class ShardedCall:
             found = self._differentiate(current_pass, inner, retain_graph=True)
         parts = [torch.zeros_like(like) if each is None else each for each, like in zip(found, inner, strict=True)]
         if output.dim >= 0:
-            gradient = self.shards.in_batch_order(torch.cat(parts, output.dim), output.dim, self.pieces)
+            gradient = self.shards.in_batch_order(torch.cat(parts, output.dim), output.dim, self.shard_ranges)
         else:
-            gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.pieces)
+            gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.shard_ranges)
         # This gradient now flows through the script's graph. Cancel its path inside the shards, or it would count twice.
         current_pass.grad_outputs.append((output, -gradient))
         return gradient
@@ -304,7 +304,7 @@ class ShardedCall:
             with torch.enable_grad():
                 # The gradients of these aliases contain only the paths through this call.
                 current_pass.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
-                current_pass.shards = [self.shards.compute(rows, current_pass.aliases) for rows in self.pieces]
+                current_pass.shards = [self.shards.compute(rows, current_pass.aliases) for rows in self.shard_ranges]
         return current_pass.shards
 
     def _differentiate(
@@ -337,7 +337,7 @@ class ShardedCall:
             A list with one token: a dummy scalar that depends on the arguments and parameters, and on which all outputs depend. The
             list is empty if gradients are disabled.
         """
-        if not self.shards.records:
+        if not self.shards.is_grad_enabled:
             return []
         parameters = self.shards.trained
         if not self.shards.has_snapshot:  # an edge per parameter would dominate the time of a fast-forwarded step

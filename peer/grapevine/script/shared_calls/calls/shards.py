@@ -73,11 +73,11 @@ class ShardRunner:
 
     Attributes:
         size: The batch size.
-        records: Whether gradients are enabled.
+        is_grad_enabled: Whether gradients are enabled.
         trained: The parameters that get gradients.
         kept: The shards that await their backward pass, by sample range.
         old_weights: The previous values of parameters that changed since the forward pass.
-        chance: The random seeds.
+        seeds: The random seeds.
         has_snapshot: Whether the arguments and the module's state were copied. False only while this peer is far behind in a fast-forward.
     """
 
@@ -88,7 +88,7 @@ class ShardRunner:
         arguments: FlatTree,
         sharding_spec: ShardingSpec,
         size: int,
-        chance: CallSeeds,
+        seeds: CallSeeds,
         profiler: Profiler,
         *,
         has_snapshot: bool,
@@ -97,18 +97,18 @@ class ShardRunner:
         self._profiler = profiler
         self.layers = [module, *inventory.submodules]
         self.parameters = inventory.parameters
-        self.records = torch.is_grad_enabled()
-        self.trained = inventory.trained if self.records else []
+        self.is_grad_enabled = torch.is_grad_enabled()
+        self.trained = inventory.trained if self.is_grad_enabled else []
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
         self._module = module
         self._spec = sharding_spec
-        self.chance = chance
+        self.seeds = seeds
         self._differentiable_indices = [
             place
             for place, leaf in enumerate(arguments.leaves)
-            if self.records and getattr(leaf, "requires_grad", False)
+            if self.is_grad_enabled and getattr(leaf, "requires_grad", False)
         ]
         self._precision = Precision(self.device)
         self.has_snapshot = has_snapshot
@@ -131,26 +131,26 @@ class ShardRunner:
 
     def sample_indices(self, rows: range) -> Rows:
         """Return the batch indices of a shard's samples. They are ascending, because the batch may be sorted by sequence length."""
-        if self.chance.shuffle is None or len(rows) == self.size:
+        if self.seeds.shuffle is None or len(rows) == self.size:
             return rows
-        order = torch.randperm(self.size, generator=torch.Generator().manual_seed(self.chance.shuffle), device="cpu")
+        order = torch.randperm(self.size, generator=torch.Generator().manual_seed(self.seeds.shuffle), device="cpu")
         return order[rows.start : rows.stop].sort().values
 
     def slice_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
         """Return a shard's slice of a full-batch tensor."""
         return slice_samples(whole, dim, self.sample_indices(rows), self.size)
 
-    def in_batch_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
+    def in_batch_order(self, joined: Tensor, dim: int, shard_ranges: Sequence[range]) -> Tensor:
         """Restore the batch order of concatenated shard outputs."""
-        if self.chance.shuffle is None or len(pieces) < 2 or dim < 0:
+        if self.seeds.shuffle is None or len(shard_ranges) < 2 or dim < 0:
             return joined
-        numbers = torch.cat([torch.as_tensor(self.sample_indices(rows), device="cpu") for rows in pieces])
+        numbers = torch.cat([torch.as_tensor(self.sample_indices(rows), device="cpu") for rows in shard_ranges])
         return slice_samples(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
 
     @property
     def input_dims(self) -> list[int]:
         """The batch dimension of each differentiable argument, or -1 if it has none."""
-        return [self._spec.cuts.get(place, -1) for place in self._differentiable_indices]
+        return [self._spec.batch_dims.get(place, -1) for place in self._differentiable_indices]
 
     @property
     def num_bytes(self) -> int:
@@ -210,7 +210,7 @@ class ShardRunner:
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: StateWatcher | None) -> Shard:
         """Run the module on one shard, and restore its running statistics. With `watch`, also verify its outputs and side effects."""
         before = [each.clone() for each in self.statistics]
-        seed = number_of(self.chance.seed, rows.start)
+        seed = number_of(self.seeds.seed, rows.start)
         try:
             # The backward pass of a tensor subclass turns `__torch_function__` off, but the call had it on.
             with self._precision.restored(), seeded_rng(self.device, seed), with_torch_function():
@@ -218,7 +218,7 @@ class ShardRunner:
                 for place, alias in zip(self._differentiable_indices, aliases or (), strict=False):
                     leaves[place] = alias
                 if len(rows) != self.size:
-                    leaves = slice_arguments(leaves, self._spec.cuts, self.sample_indices(rows))
+                    leaves = slice_arguments(leaves, self._spec.batch_dims, self.sample_indices(rows))
                 if aliases is None:
                     for place in self._differentiable_indices:
                         leaves[place] = leaves[place].detach().requires_grad_()
@@ -233,18 +233,20 @@ class ShardRunner:
                 statistic.data.copy_(old)
         try:
             tree = flatten_tree(result, objects=True)
-            form = OutputStructure.of(tree, given)
+            structure = OutputStructure.of(tree, given)
         except OpaqueValue:
             raise NotShardable(RESULTS) from None
         if watch is not None:
             if watch.has_changed():
                 raise NotShardable(HAS_SIDE_EFFECTS)
             has_side_effect = (
-                not returns_input_dict(arguments, result) if self._spec.fills else has_changed(given, arguments)
+                not returns_input_dict(arguments, result)
+                if self._spec.fills_input_dict
+                else has_changed(given, arguments)
             )
             if has_side_effect:
                 raise NotShardable(HAS_SIDE_EFFECTS)
-            has_same_structure = self._spec.form is not None and form.matches(self._spec.form)
+            has_same_structure = self._spec.structure is not None and structure.matches(self._spec.structure)
             if not has_same_structure or duplicate_outputs(tensors_of(tree)) != self._spec.output_aliases:
                 raise NotShardable(RESULTS)
         shard = Shard(rows, [leaves[place] for place in self._differentiable_indices], tensors_of(tree), after)

@@ -113,7 +113,7 @@ class TrainerStep(ShardableCall):
         self._is_check_due = signature.costs.num_calls >= signature.due
         self._model.train()
 
-    def _fingerprint(self) -> Fingerprint:
+    def _compute_fingerprint(self) -> Fingerprint:
         return fingerprint(self.communicator.settings, self._parameters, self._inputs)
 
     def wait_for_device(self) -> None:
@@ -176,7 +176,7 @@ class TrainerStep(ShardableCall):
 
     def run_replicated(self) -> tuple[Tensor, bytes]:
         loss, changes = self._compute(range(self.rows))
-        return loss, pack([describe(loss, travels=True)], changes)
+        return loss, pack([describe(loss, is_eager=True)], changes)
 
     def prepare(self) -> bool:
         return not has_hooks(list(self._model.modules()), self._parameters)
@@ -199,7 +199,7 @@ class TrainerStep(ShardableCall):
         if has_side_effects:
             watch.undo_shard()
             raise NotShardable(HAS_SIDE_EFFECTS)
-        (packed,) = on_host([describe(loss, travels=True)])
+        (packed,) = on_host([describe(loss, is_eager=True)])
         return pack([packed], changes), packed.value is not None and not packed.value.isnan()
 
     def take(self, entry: LogEntry) -> Any:

@@ -1,5 +1,4 @@
 """The shardability check, which tests whether sharding a forward pass preserves its outputs and gradients.
 
-Start with shardability.py. In this package, a "run" is one execution of the module in the sandbox (sandbox.py), and `seeds` are the
-`grad_outputs` of its backward pass.
+Start with shardability.py. In this package, a "run" is one execution of the module in the sandbox (sandbox.py).
 """

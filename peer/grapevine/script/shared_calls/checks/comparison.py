@@ -23,7 +23,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from grapevine.script.shared_calls.checks.joins import (
+from grapevine.script.shared_calls.checks.merge_rules import (
     EQUAL,
     ShardSplit,
     possible_merge_rules,
@@ -65,7 +65,7 @@ class ShardComparison:
     Args:
         run: Runs the module in a sandbox.
         leaves: The flattened arguments.
-        cuts: The batch dimension of each argument that has one, by leaf index.
+        batch_dims: The batch dimension of each argument that has one, by leaf index.
         size: The batch size.
         required_samples: Samples that the probe batch must include.
     """
@@ -74,16 +74,16 @@ class ShardComparison:
         self,
         run: Callable[[Sequence[Any], SandboxOptions], RunResult],
         leaves: list[Any],
-        cuts: Mapping[int, int],
+        batch_dims: Mapping[int, int],
         size: int,
         required_samples: Sequence[int],
     ) -> None:
-        self.cuts = cuts
+        self.batch_dims = batch_dims
         self.size = size
         self._compute = run
         self._leaves = leaves
         self._required_samples = required_samples
-        self._chance = SandboxOptions().chance
+        self._random_value = SandboxOptions().random_value
         self._spec = ShardingSpec("")
         self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
@@ -92,7 +92,7 @@ class ShardComparison:
         self._shard_runs: list[RunResult] = []
 
     def _run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
-        return self._compute(leaves, options._replace(chance=self._chance))
+        return self._compute(leaves, options._replace(random_value=self._random_value))
 
     def begin(self, count: int = 0, shift: int = 0) -> RunResult:
         """Choose a probe batch, and run it forward and backward.
@@ -104,9 +104,9 @@ class ShardComparison:
         count = min(count or (3 if self.size >= 8 else 2), self.size)
         spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
         rows = sorted([*dict.fromkeys([*self._required_samples, *spread])][:count])
-        self._probe = slice_arguments(self._leaves, self.cuts, torch.tensor(rows, device="cpu"))
+        self._probe = slice_arguments(self._leaves, self.batch_dims, torch.tensor(rows, device="cpu"))
         self._probe_size = count
-        self._probe_run = self._run(self._probe, SandboxOptions(seeds=_grad_outputs))
+        self._probe_run = self._run(self._probe, SandboxOptions(grad_outputs_fn=_grad_outputs))
         return self._probe_run
 
     def complete(self, sharding_spec: ShardingSpec) -> ShardingSpec:
@@ -128,11 +128,11 @@ class ShardComparison:
                 raise
             self.begin(5)
             self._compare_probe(2)
-        return self._spec if "mean" in self._spec.joins else self._spec._replace(counts={})
+        return self._spec if "mean" in self._spec.merge_rules else self._spec._replace(counts={})
 
     def _compare_batch(self, size: int) -> None:
         """Compare the outputs of the first `size` samples with those of two shards."""
-        leaves = slice_arguments(self._leaves, self.cuts, range(size))
+        leaves = slice_arguments(self._leaves, self.batch_dims, range(size))
         whole = self._probe_run if self._probe_size == self.size else self._run(leaves, SandboxOptions())
         # An odd split point cuts through groups of related samples, such as pairs.
         split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1
@@ -140,8 +140,8 @@ class ShardComparison:
         if whole.gradients:
             self._compare_with_gradients(halves)
         else:
-            self._compare(leaves, whole, [SandboxOptions(self.cuts, rows) for rows in halves])
-        if not any(map(varies_with_samples, whole.results, self._spec.joins)):
+            self._compare(leaves, whole, [SandboxOptions(self.batch_dims, rows) for rows in halves])
+        if not any(map(varies_with_samples, whole.results, self._spec.merge_rules)):
             raise NotShardable(CONSTANT_OUTPUTS)
 
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
@@ -153,33 +153,35 @@ class ShardComparison:
         whole = self._probe_run
         guesses: dict[range, tuple[tuple[MergeRule, ...], float]] = {}
 
-        def seeds(rows: range, results: list[Tensor], seen: OperatorTrace) -> list[Tensor | None]:
+        def guess_grad_outputs(rows: range, results: list[Tensor], trace: OperatorTrace) -> list[Tensor | None]:
             if len(results) != len(whole.results):
                 raise NotShardable(RESULTS)
-            joins = tuple(
+            merge_rules = tuple(
                 possible_merge_rules(each, [part])[0] for each, part in zip(whole.results, results, strict=True)
             )
-            pairs = zip(seen.denominators, whole.seen.denominators, strict=False)
+            pairs = zip(trace.denominators, whole.trace.denominators, strict=False)
             share = next((own / total for own, total in pairs if total and own != total), len(rows) / self.size)
-            found = self._weighted_grad_outputs(rows, joins, share)
+            found = self._weighted_grad_outputs(rows, merge_rules, share)
             if any(
                 grad_output is not None and grad_output.shape != part.shape
                 for grad_output, part in zip(found, results, strict=True)
             ):
                 return [None] * len(results)
-            guesses[rows] = joins, share
+            guesses[rows] = merge_rules, share
             return found
 
         def is_right(rows: range) -> bool:
-            joins, share = guesses.get(rows, ((), 0.0))
+            merge_rules, share = guesses.get(rows, ((), 0.0))
             sharding_spec = self._spec
-            return joins == sharding_spec.joins and (
-                "mean" not in joins
+            return merge_rules == sharding_spec.merge_rules and (
+                "mean" not in merge_rules
                 or math.isclose(share, self._weight_in_mean(sharding_spec.counts, self._probe, rows), rel_tol=EQUAL)
             )
 
         runs = self._compare(
-            self._probe, whole, [SandboxOptions(self.cuts, rows, partial(seeds, rows)) for rows in halves]
+            self._probe,
+            whole,
+            [SandboxOptions(self.batch_dims, rows, partial(guess_grad_outputs, rows)) for rows in halves],
         )
         self._shard_runs = runs if all(map(is_right, halves)) else []
 
@@ -187,29 +189,33 @@ class ShardComparison:
         """Compare the gradients of the probe batch with those of two shards, the first of which has `split` samples."""
         halves = range(split), range(split, self._probe_size)
         self._spec = self._spec._replace(min_rows=split)
-        if self._probe_size == self.size and not (self._probe_run.gradients or self._probe_run.seen.decides):
+        if self._probe_size == self.size and not (
+            self._probe_run.gradients or self._probe_run.trace.may_branch_randomly
+        ):
             return
         for number in range(1, NUM_PROBES + 1):
-            shard_options = [SandboxOptions(self.cuts, rows, partial(self._grad_outputs_of, rows)) for rows in halves]
-            pieces = self._shard_runs or self._compare(self._probe, self._probe_run, shard_options)
+            shard_options = [
+                SandboxOptions(self.batch_dims, rows, partial(self._grad_outputs_of, rows)) for rows in halves
+            ]
+            shard_runs = self._shard_runs or self._compare(self._probe, self._probe_run, shard_options)
             self._shard_runs = []
-            if self._has_same_gradients(pieces):
+            if self._has_same_gradients(shard_runs):
                 break
             if number == NUM_PROBES:
                 raise NotShardable(MIXES_SAMPLES)
             self.begin(self._probe_size, number)
-        if self._probe_run.seen.decides:
+        if self._probe_run.trace.may_branch_randomly:
             self._compare_branches(halves)
 
     def _compare_branches(self, halves: Sequence[range]) -> None:
         """Repeat the comparison with extreme random numbers, to cover the branches that the model takes at random."""
         usual = self._probe_run.results
-        for chance in EXTREMES:
-            self._chance = chance
+        for random_value in EXTREMES:
+            self._random_value = random_value
             self._probe_run = run = self._run(self._probe, SandboxOptions())
             if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
                 self._independent.clear()
-                self._compare(self._probe, run, [SandboxOptions(self.cuts, rows) for rows in halves])
+                self._compare(self._probe, run, [SandboxOptions(self.batch_dims, rows) for rows in halves])
 
     def repeats_results(self) -> bool:
         """Return whether a second consecutive forward pass has the same outputs as the first."""
@@ -227,20 +233,26 @@ class ShardComparison:
         runs = [self._run(leaves, options) for options in shard_options]
         sharding_spec = self._spec
         halves = [options.rows for options in shard_options if isinstance(options.rows, range)]
-        if not all(sharding_spec.form and run.form.matches(sharding_spec.form) for run in (whole, *runs)):
+        if not all(
+            sharding_spec.structure and run.structure.matches(sharding_spec.structure) for run in (whole, *runs)
+        ):
             raise NotShardable(RESULTS)
-        denominators = [run.seen.denominators for run in (whole, *runs)]
-        rules = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
+        denominators = [run.trace.denominators for run in (whole, *runs)]
+        rules = counts.explain(leaves, self.batch_dims, len(halves[0]), denominators, whole.trace.compared)
         rules = None if rules is None else counts.narrow(sharding_spec.counts, rules)
-        pieces = ShardSplit(
+        shard_split = ShardSplit(
             halves, None if rules is None else [self._weight_in_mean(rules, leaves, rows) for rows in halves]
         )
         columns = [(each, [run.results[number] for run in runs]) for number, each in enumerate(whole.results)]
         if any(part.dim() != each.dim() for each, parts in columns for part in parts):
             raise NotShardable(SHAPES)
-        joins = sharding_spec.joins or tuple(pieces.best_merge_rule(*column) for column in columns)
-        self._spec = sharding_spec._replace(joins=joins, counts=sharding_spec.counts if rules is None else rules)
-        errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
+        merge_rules = sharding_spec.merge_rules or tuple(shard_split.best_merge_rule(*column) for column in columns)
+        self._spec = sharding_spec._replace(
+            merge_rules=merge_rules, counts=sharding_spec.counts if rules is None else rules
+        )
+        errors = [
+            shard_split.error(merge_rule, *column) for merge_rule, column in zip(merge_rules, columns, strict=True)
+        ]
         del columns
         runs = [run._replace(results=[]) for run in runs]
         unequal = {number: error for number, error in enumerate(errors) if error > EQUAL}
@@ -256,17 +268,17 @@ class ShardComparison:
 
     def _weight_in_mean(self, rules: counts.CountingRules, leaves: list[Any], rows: range) -> float:
         """Return the weight of these samples in a mean over the batch."""
-        return float(counts.weights_of(rules, leaves, self.cuts)[0][rows.start : rows.stop].sum())
+        return float(counts.weights_of(rules, leaves, self.batch_dims)[0][rows.start : rows.stop].sum())
 
     # Independence tests, which keep the batch shape fixed
 
     def _are_independent(self, numbers: set[int], leaves: list[Any], whole: RunResult, size: int) -> bool:
         """Return whether the outputs with these indices treat samples independently. Each test covers all outputs that it applies to."""
-        joins = self._spec.joins
+        merge_rules = self._spec.merge_rules
         errors: dict[int, float] = {}
-        if any(isinstance(joins[number], int) for number in numbers):
+        if any(isinstance(merge_rules[number], int) for number in numbers):
             errors |= self._errors_of_kept_rows(leaves, whole, size)
-        if not all(isinstance(joins[number], int) for number in numbers):
+        if not all(isinstance(merge_rules[number], int) for number in numbers):
             errors |= self._errors_of_pairs()
         self._independent |= errors.keys()
         if max(errors.values(), default=0.0) <= EQUAL:
@@ -281,13 +293,13 @@ class ShardComparison:
         The replacement is the last kept sample, so a batch that is sorted by length stays sorted.
         """
         kept = range(-(-size // 4))
-        run = self._run(leaves, SandboxOptions(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
+        run = self._run(leaves, SandboxOptions(self.batch_dims, torch.arange(size, device="cpu").clamp(max=kept[-1])))
         # If inner shapes depend on the data, as in a mixture of experts, the two runs round differently and can't be compared.
         errors = {}
-        for number, join in enumerate(self._spec.joins):
-            if isinstance(join, int):
-                found, expected = (slice_samples(each.results[number], join, kept, size) for each in (run, whole))
-                errors[number] = error_of(found, expected) if run.seen.path == whole.seen.path else 0.0
+        for number, merge_rule in enumerate(self._spec.merge_rules):
+            if isinstance(merge_rule, int):
+                found, expected = (slice_samples(each.results[number], merge_rule, kept, size) for each in (run, whole))
+                errors[number] = error_of(found, expected) if run.trace.path == whole.trace.path else 0.0
         return errors
 
     def _errors_of_pairs(self) -> dict[int, float]:
@@ -295,15 +307,17 @@ class ShardComparison:
 
         f(a, b) is the output for a batch of the samples a and b. The equation holds if samples are independent.
         """
-        numbers = [number for number, join in enumerate(self._spec.joins) if not isinstance(join, int)]
-        shares = counts.weights_of(self._spec.counts, self._probe, self.cuts)[0]
+        numbers = [
+            number for number, merge_rule in enumerate(self._spec.merge_rules) if not isinstance(merge_rule, int)
+        ]
+        shares = counts.weights_of(self._spec.counts, self._probe, self.batch_dims)[0]
         terms = {number: list[Tensor]() for number in numbers}
         paths = set()
         for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
-            run = self._run(self._probe, SandboxOptions(self.cuts, pair))
-            paths.add(run.seen.path)
+            run = self._run(self._probe, SandboxOptions(self.batch_dims, pair))
+            paths.add(run.trace.path)
             for number in numbers:
-                weight = weight_of(self._spec.joins[number], float(shares[pair].sum()), 1.0)
+                weight = weight_of(self._spec.merge_rules[number], float(shares[pair].sum()), 1.0)
                 terms[number].append(weight * run.results[number].float().nan_to_num())
             del run
         errors = dict.fromkeys(numbers, 0.0)
@@ -311,7 +325,7 @@ class ShardComparison:
             return errors
         for number, (ab, ba, aa, bb) in terms.items():
             result = self._probe_run.results[number]
-            roundoff = self._probe_run.seen.scalar_roundoff
+            roundoff = self._probe_run.trace.scalar_roundoff
             roundoff = max(roundoff, torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0)
             errors[number] = error_of(ab + ba, aa + bb, float(aa.norm() + bb.norm())) - MARGIN * roundoff
         return errors
@@ -322,7 +336,7 @@ class ShardComparison:
         """Return whether rounding explains these errors. Its effect is measured on the probe batch, and if necessary on `leaves`."""
 
         def explains() -> bool:
-            floors = [whole.seen.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
+            floors = [whole.trace.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
             if max(self._noise) > EQUAL:  # rounding can also change an integer output, such as an argmax
                 floors = [floor or 1 / SMALL_COUNT / MARGIN for floor in floors]
             return all(error <= MARGIN * max(self._noise[number], floors[number]) for number, error in errors.items())
@@ -336,42 +350,46 @@ class ShardComparison:
 
     def _measure_rounding(self, leaves: list[Any], plain: RunResult) -> None:
         """Repeat the run `plain` with injected rounding errors, and record how much its outputs and gradients change."""
-        run = self._run(leaves, SandboxOptions(seeds=_grad_outputs if plain.gradients else None, jitters=True))
+        run = self._run(
+            leaves, SandboxOptions(grad_outputs_fn=_grad_outputs if plain.gradients else None, jitters=True)
+        )
         noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
         self._noise = [*map(max, noise, self._noise or noise)]
         if plain.gradients:
             errors = _gradient_errors(torch.stack(run.gradients), torch.stack(plain.gradients))
             # The error of a gradient with few elements can be small by chance.
-            errors = errors.clamp(min=max(float(errors.mean()), plain.seen.roundoff))
+            errors = errors.clamp(min=max(float(errors.mean()), plain.trace.roundoff))
             self._gradient_noise = errors if self._gradient_noise is None else errors.maximum(self._gradient_noise)
 
     # Gradients
 
     def _grad_outputs_of(self, rows: range, *_: object) -> list[Tensor | None]:
         return self._weighted_grad_outputs(
-            rows, self._spec.joins, self._weight_in_mean(self._spec.counts, self._probe, rows)
+            rows, self._spec.merge_rules, self._weight_in_mean(self._spec.counts, self._probe, rows)
         )
 
-    def _weighted_grad_outputs(self, rows: range, joins: Sequence[MergeRule], share: float) -> list[Tensor | None]:
+    def _weighted_grad_outputs(
+        self, rows: range, merge_rules: Sequence[MergeRule], share: float
+    ) -> list[Tensor | None]:
         """Return a shard's share of the probe batch's `grad_outputs`. `share` is the shard's weight in a mean."""
-        seeds: list[Tensor | None] = []
-        for grad_output, join in zip(_grad_outputs(self._probe_run.results), joins, strict=True):
-            weight = weight_of(join, share, len(rows) / self._probe_size)
+        grad_outputs: list[Tensor | None] = []
+        for grad_output, merge_rule in zip(_grad_outputs(self._probe_run.results), merge_rules, strict=True):
+            weight = weight_of(merge_rule, share, len(rows) / self._probe_size)
             if grad_output is None or not weight:
-                seeds.append(None)
+                grad_outputs.append(None)
             else:
-                seeds.append(
-                    slice_samples(grad_output, join, rows, self._probe_size)
-                    if isinstance(join, int)
+                grad_outputs.append(
+                    slice_samples(grad_output, merge_rule, rows, self._probe_size)
+                    if isinstance(merge_rule, int)
                     else weight * grad_output
                 )
-        return seeds
+        return grad_outputs
 
-    def _has_same_gradients(self, pieces: Sequence[RunResult]) -> bool:
+    def _has_same_gradients(self, shard_runs: Sequence[RunResult]) -> bool:
         """Return whether the gradients of the two shards sum to those of the probe batch, up to rounding."""
         if not self._probe_run.gradients:
             return True
-        expected, first, second = (torch.stack(run.gradients) for run in (self._probe_run, *pieces))
+        expected, first, second = (torch.stack(run.gradients) for run in (self._probe_run, *shard_runs))
         if not expected.isfinite().all():
             raise NotShardable(CONSTANT_OUTPUTS)
         errors = _gradient_errors(first + second, expected)
@@ -391,15 +409,15 @@ def _has_nan(run: RunResult) -> bool:
 
 def _grad_outputs(results: list[Tensor], *_: object) -> list[Tensor | None]:
     """Return deterministic, irregular `grad_outputs` with about the same norm for all outputs."""
-    seeds: list[Tensor | None] = []
+    grad_outputs: list[Tensor | None] = []
     for number, each in enumerate(results):
         count = each.numel()
         grad_output = None
         if count and each.is_floating_point():
             pattern = torch.arange(min(count, 1021), device=each.device).add(number + 1).square().sin() / count**0.5
             grad_output = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
-        seeds.append(grad_output)
-    return seeds
+        grad_outputs.append(grad_output)
+    return grad_outputs
 
 
 def _gradient_errors(found: Tensor, expected: Tensor) -> Tensor:

@@ -42,7 +42,7 @@ class _OperatorInfo(NamedTuple):
         arguments: The names of its arguments.
         defaults: The defaults of `reduction` and `ignore_index`, if it has these arguments.
         written: The arguments that it modifies.
-        draws: Whether it uses a random generator.
+        uses_rng: Whether it uses a random generator.
         dropout: The argument that holds its dropout probability, if any.
         sums: Whether its summation order, and thus its rounding, can depend on the shape.
         is_view: Whether it only returns a view.
@@ -53,7 +53,7 @@ class _OperatorInfo(NamedTuple):
     arguments: Sequence[str] = ()
     defaults: dict[str, Any] = {}  # noqa: RUF012
     written: Sequence[str] = ()
-    draws: bool = False
+    uses_rng: bool = False
     dropout: str | None = None
     sums: bool = True
     is_view: bool = False
@@ -68,15 +68,15 @@ def _operator_info(operator: Any) -> _OperatorInfo:
     name = operator.overloadpacket.__name__.rstrip("_")
     declared = internals.schema_of(operator).arguments
     arguments = [each.name for each in declared]
-    draws = torch.Tag.nondeterministic_seeded in operator.tags
+    uses_rng = torch.Tag.nondeterministic_seeded in operator.tags
     written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
     defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
     dropout = next((each for each in DROPOUT if each in arguments), None)
     is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", internals.ITEM_OPERATOR)
-    is_usual = not (written or draws or dropout or defaults or is_named or "running_mean" in arguments)
+    is_usual = not (written or uses_rng or dropout or defaults or is_named or "running_mean" in arguments)
     is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
     return _OperatorInfo(
-        name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual
+        name, arguments, defaults, written, uses_rng, dropout, bool(SUMMING.search(name)), is_view, is_usual
     )
 
 
@@ -97,9 +97,9 @@ class OperatorTrace:
     Attributes:
         denominators: The scalars that it divided by, including those inside means.
         compared: The integers that it compared tensors with, such as a padding index.
-        draws: Whether it drew random numbers.
-        decides: Whether it drew a single random number or uniform ones. Models often branch on these, as in LayerDrop.
-        normalizes: Whether it used BatchNorm with batch statistics.
+        uses_rng: Whether it drew random numbers.
+        may_branch_randomly: Whether it drew a single random number or uniform ones. Models often branch on these, as in LayerDrop.
+        uses_batch_statistics: Whether it used BatchNorm with batch statistics.
         path: A hash of its operators and their output shapes.
         roundoff: The relative rounding error of its least precise summation.
         scalar_roundoff: The relative rounding error of its least precise scalar.
@@ -108,7 +108,7 @@ class OperatorTrace:
     def __init__(self) -> None:
         self.denominators: list[float] = []
         self.compared: set[int] = set()
-        self.draws = self.decides = self.normalizes = False
+        self.uses_rng = self.may_branch_randomly = self.uses_batch_statistics = False
         self.path = 0
         self.roundoff = self.scalar_roundoff = 0.0
 
@@ -119,21 +119,23 @@ class OperatorTracer(internals.TorchDispatchMode):
     Args:
         statistics: Copies of the running statistics, which the run may modify.
         inputs: The tensors that hold the samples.
-        chance: The value that replaces random numbers that the model may branch on.
+        random_value: The value that replaces random numbers that the model may branch on.
         jitters: Whether to inject rounding errors.
 
     Attributes:
-        seen: The trace so far.
+        trace: The trace so far.
         obstacle: Why the run was aborted, or empty. It is stored because the model may catch the exception.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], chance: float, jitters: bool) -> None:
+    def __init__(
+        self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], random_value: float, jitters: bool
+    ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.seen = OperatorTrace()
+        self.trace = OperatorTrace()
         self.obstacle = ""
-        self._chance = chance
+        self._random_value = random_value
         self._jitters = jitters
         self._created = set(map(_memory, statistics))
         self._sample_dependent = set(map(_memory, inputs))  # the tensors that depend on the inputs
@@ -143,7 +145,7 @@ class OperatorTracer(internals.TorchDispatchMode):
         return _memory(tensor) in self._created
 
     @contextmanager
-    def observing(self) -> Iterator[None]:
+    def tracing(self) -> Iterator[None]:
         """Trace functions and operators inside a `with` block."""
         with _FunctionTracer(self), self:
             yield
@@ -171,7 +173,7 @@ class OperatorTracer(internals.TorchDispatchMode):
         """Run an operator, and track which tensors are new and which depend on the samples."""
         info = _operator_info(operator)
         options = options or {}
-        seen = self.seen
+        trace = self.trace
         if info.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)
         given = set(map(_memory, _tensors((*args, *options.values()))))
@@ -195,12 +197,12 @@ class OperatorTracer(internals.TorchDispatchMode):
         first = results[0]
         if first.is_floating_point() and not first.is_nested:
             if is_forward:
-                seen.path = hash((seen.path, info.name, *[each.shape for each in results]))
+                trace.path = hash((trace.path, info.name, *[each.shape for each in results]))
             if not first.dim():
-                seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
+                trace.scalar_roundoff = max(trace.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
             if info.sums and first.layout is torch.strided:
                 roundoff = roundoff_of(info.name, first)
-                seen.roundoff = max(seen.roundoff, roundoff)
+                trace.roundoff = max(trace.roundoff, roundoff)
                 if self._jitters and self.owns_memory(first):
                     jitter(first, roundoff)
         return result
@@ -220,18 +222,20 @@ class OperatorTracer(internals.TorchDispatchMode):
         if named.get("scale_grad_by_freq"):  # it couples the samples, which a small batch would rarely reveal
             self.stop(MIXES_SAMPLES)
         if info.dropout and named.get(info.dropout):
-            self.seen.draws |= named.get("train", True)
+            self.trace.uses_rng |= named.get("train", True)
             if info.dropout in options:
                 options[info.dropout] = 0.0
             else:
                 args[info.arguments.index(info.dropout)] = 0.0
         result = operator(*args, **options)
-        if info.draws and not info.dropout and named.get("train", named.get("training")) is not False:
-            decides = name in UNIFORM or (isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2)
-            self.seen.draws = True
-            self.seen.decides = self.seen.decides or decides
-            replace_draw(name, named, result, self._chance if decides else 0.5)
-        elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._sample_dependent:
+        if info.uses_rng and not info.dropout and named.get("train", named.get("training")) is not False:
+            may_branch_randomly = name in UNIFORM or (
+                isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2
+            )
+            self.trace.uses_rng = True
+            self.trace.may_branch_randomly = self.trace.may_branch_randomly or may_branch_randomly
+            replace_draw(name, named, result, self._random_value if may_branch_randomly else 0.5)
+        elif name == "sort" and self.trace.uses_rng and _memory(args[0]) not in self._sample_dependent:
             # Sorting random numbers makes a permutation. Their constant replacements would give the identity, which hides any mixing.
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
         elif internals.backward_pass_id() < 0:
@@ -240,19 +244,19 @@ class OperatorTracer(internals.TorchDispatchMode):
 
     def _note_division(self, name: str, args: list[Any], named: dict[str, Any], result: Any) -> None:
         """Record denominators and compared integers, from which the check infers how a mean weights its samples."""
-        seen = self.seen
+        trace = self.trace
         if name in ("nll_loss_forward", "nll_loss2d_forward"):
-            seen.compared.add(named["ignore_index"])
+            trace.compared.add(named["ignore_index"])
             if named["reduction"] == MEAN:
-                seen.denominators.append(float(result[1]) if named["weight"] is None else float("nan"))
+                trace.denominators.append(float(result[1]) if named["weight"] is None else float("nan"))
         elif name in COMPARING and type(args[1]) is int:
-            seen.compared.add(args[1])
+            trace.compared.add(args[1])
         elif name in ("div", "reciprocal"):
             divisor = args[1] if name == "div" else args[0]
             if isinstance(divisor, int | float) or (isinstance(divisor, Tensor) and not divisor.dim()):
-                seen.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
+                trace.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
         elif (name == "mean" or named.get("reduction") == MEAN) and isinstance(result, Tensor) and not result.dim():
-            seen.denominators.append(float(args[0].numel()))
+            trace.denominators.append(float(args[0].numel()))
 
 
 class _FunctionTracer(TorchFunctionMode):
@@ -263,32 +267,32 @@ class _FunctionTracer(TorchFunctionMode):
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
-    def __init__(self, observer: OperatorTracer) -> None:
-        self._observer = observer
+    def __init__(self, tracer: OperatorTracer) -> None:
+        self._tracer = tracer
 
     def _run_hook(self, hook: Callable[[Tensor], object], gradient: Tensor) -> None:
         """Run a tensor hook, and abort if it replaces the gradient. It may clip, which the check's small gradients would not reveal."""
         if hook(gradient) is not None:
-            self._observer.stop(HOOKS)
+            self._tracer.stop(HOOKS)
 
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
         options = options or {}
-        observer = self._observer
+        tracer = self._tracer
         if getattr(function, "__name__", "") in self._READING:
-            observer.before_read(args[0])
+            tracer.before_read(args[0])
         elif function in self._HOOKING:
-            if not observer.owns_memory(args[0]):
-                observer.stop(HOOKS)
+            if not tracer.owns_memory(args[0]):
+                tracer.stop(HOOKS)
             args = args[0], partial(self._run_hook, args[1])
         elif function in self._ASSIGNING and not _is_alias(*args):
-            observer.before_write(args[0])
+            tracer.before_write(args[0])
         if function is not F.batch_norm or not options.get("training"):
             return function(*args, **options)
-        observer.before_write(args[1:3])
+        tracer.before_write(args[1:3])
         # Activation checkpointing reruns the layer in the backward pass, where each peer would update the statistics from its own shard.
         if internals.backward_pass_id() >= 0:
-            observer.stop(HAS_SIDE_EFFECTS)
-        observer.seen.normalizes = True
+            tracer.stop(HAS_SIDE_EFFECTS)
+        tracer.trace.uses_batch_statistics = True
         x = args[0]
         weight = options.get("weight")
         bias = options.get("bias")

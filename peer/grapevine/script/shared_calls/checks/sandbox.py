@@ -36,25 +36,25 @@ from grapevine.script.shared_calls.tensors.trees import (
 from grapevine.system import torch_internals as internals
 
 #: Returns the `grad_outputs` for the backward pass of a run, given its outputs and its operator trace.
-Seeds: TypeAlias = Callable[[list[Tensor], OperatorTrace], Sequence[Tensor | None]]
+GradOutputsFn: TypeAlias = Callable[[list[Tensor], OperatorTrace], Sequence[Tensor | None]]
 
 
 class SandboxOptions(NamedTuple):
     """The options of one run in the sandbox.
 
     Attributes:
-        cuts: The batch dimension of each argument that has one, by leaf index.
+        batch_dims: The batch dimension of each argument that has one, by leaf index.
         rows: The samples to compute, or None for all.
-        seeds: Returns the `grad_outputs`. None skips the backward pass.
-        chance: The value that replaces random numbers that the model may branch on.
+        grad_outputs_fn: Returns the `grad_outputs`. None skips the backward pass.
+        random_value: The value that replaces random numbers that the model may branch on.
         jitters: Whether to inject rounding errors.
         repeats: Whether to run the forward pass twice, and use the second result.
     """
 
-    cuts: Mapping[int, int] = {}
+    batch_dims: Mapping[int, int] = {}
     rows: Rows | None = None
-    seeds: Seeds | None = None
-    chance: float = 0.5
+    grad_outputs_fn: GradOutputsFn | None = None
+    random_value: float = 0.5
     jitters: bool = False
     repeats: bool = False
 
@@ -64,20 +64,20 @@ class RunResult(NamedTuple):
 
     Attributes:
         results: The detached output tensors.
-        form: The structure of the output.
-        seen: The operator trace.
+        structure: The structure of the output.
+        trace: The operator trace.
         gradients: A short summary of the gradient of each trainable parameter and differentiable argument.
-        fills: Whether the module writes its outputs into the dict that is its first argument, and returns that dict.
-        depends: The outputs from which each output was computed, by index.
+        fills_input_dict: Whether the module writes its outputs into the dict that is its first argument, and returns that dict.
+        output_dependencies: The outputs from which each output was computed, by index.
         output_aliases: Maps each output that repeats an earlier one to the index of that one.
     """
 
     results: list[Tensor]
-    form: OutputStructure
-    seen: OperatorTrace
+    structure: OutputStructure
+    trace: OperatorTrace
     gradients: list[Tensor]
-    fills: bool
-    depends: Mapping[int, frozenset[int]]
+    fills_input_dict: bool
+    output_dependencies: Mapping[int, frozenset[int]]
     output_aliases: Mapping[int, int]
 
 
@@ -104,7 +104,7 @@ class Sandbox:
         self._arguments = arguments
         self._compute = compute
         self._precision = Precision(self.parameters[0].device)
-        self._trained = [each for each in self.parameters if each.requires_grad and self._precision.records]
+        self._trained = [each for each in self.parameters if each.requires_grad and self._precision.is_grad_enabled]
         self._statistics = running_statistics(self.layers)
         self._needs_graph = False
 
@@ -113,7 +113,7 @@ class Sandbox:
         """Allow runs inside a `with` block, with a fixed seed, copies of the running statistics, and `torch.compile` disabled."""
         device = self.parameters[0].device
         with ExitStack() as stack:
-            # In inference mode, the observer would see functions such as dropout instead of their operators.
+            # In inference mode, the tracer would see functions such as dropout instead of their operators.
             stack.enter_context(torch.inference_mode(False))
             stack.enter_context(seeded_rng(device, SEED))
             stack.enter_context(self._precision.restored(autocast=False))
@@ -135,7 +135,7 @@ class Sandbox:
         Raises:
             NotShardable: If it has side effects or unsupported outputs.
         """
-        if options.seeds is not None or self._needs_graph or not self._precision.records:
+        if options.grad_outputs_fn is not None or self._needs_graph or not self._precision.is_grad_enabled:
             return self._run(leaves, options)
         try:
             # Dropping the saved tensors uses as little memory as `no_grad`, but the module still takes its training branches.
@@ -149,69 +149,71 @@ class Sandbox:
 
     def _run(self, leaves: Sequence[Any], options: SandboxOptions) -> RunResult:
         """Run the forward pass and the optional backward pass, look for side effects, and restore the script's state."""
-        records = self._precision.records
-        leaves = [each.detach().requires_grad_() if records and _has_gradient(each) else each for each in leaves]
-        inputs = [each for each in leaves if records and _has_gradient(each)]
-        leaves = leaves if options.rows is None else slice_arguments(leaves, options.cuts, options.rows)
+        is_grad_enabled = self._precision.is_grad_enabled
+        leaves = [
+            each.detach().requires_grad_() if is_grad_enabled and _has_gradient(each) else each for each in leaves
+        ]
+        inputs = [each for each in leaves if is_grad_enabled and _has_gradient(each)]
+        leaves = leaves if options.rows is None else slice_arguments(leaves, options.batch_dims, options.rows)
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
         given = flatten_tree(arguments)
         first = internals.next_node_number()
         gradients: dict[Tensor, Tensor] = {}
         others = flatten_tree((arguments[0][1:], arguments[1]))
-        observer = OperatorTracer(
-            self._copies, [each for each in tensors_of(given) if each.dim()], options.chance, options.jitters
+        tracer = OperatorTracer(
+            self._copies, [each for each in tensors_of(given) if each.dim()], options.random_value, options.jitters
         )
         try:
             with captured([*self._trained, *inputs], gradients):
-                with self._precision.restored(), observer.observing():
+                with self._precision.restored(), tracer.tracing():
                     if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
                 tree = flatten_tree(result, objects=True)
-                fills = returns_input_dict(arguments, result)
+                fills_input_dict = returns_input_dict(arguments, result)
                 results = tensors_of(tree)
-                depends = {}
-                form = OutputStructure.of(tree, given)
+                output_dependencies = {}
+                structure = OutputStructure.of(tree, given)
                 if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
                     raise OpaqueValue
-                if fills:  # the first argument is the output, so it may change
+                if fills_input_dict:  # the first argument is the output, so it may change
                     changed_arguments = has_changed(others, (arguments[0][1:], arguments[1]))
                 else:
                     changed_arguments = has_changed(given, arguments)
                 if changed_arguments:
                     raise NotShardable(HAS_SIDE_EFFECTS)
                 if options.rows is None and not options.jitters:
-                    if reaches_outside_graph(
-                        results, [*self._trained, *tensors_of(given)], first, observer.owns_memory
-                    ):
+                    if reaches_outside_graph(results, [*self._trained, *tensors_of(given)], first, tracer.owns_memory):
                         raise NotShardable(HAS_SIDE_EFFECTS)
-                    depends = dependencies(results) if options.seeds is not None else {}
+                    output_dependencies = dependencies(results) if options.grad_outputs_fn is not None else {}
                 if self._watch.has_changed():
                     raise NotShardable(HAS_SIDE_EFFECTS)
-                if options.seeds is not None and records:
-                    seeds = options.seeds(results, observer.seen)
-                    with observer.observing():
-                        backward(results, seeds)
+                if options.grad_outputs_fn is not None and is_grad_enabled:
+                    grad_outputs = options.grad_outputs_fn(results, tracer.trace)
+                    with tracer.tracing():
+                        backward(results, grad_outputs)
                     if self._watch.has_changed():
                         raise NotShardable(HAS_SIDE_EFFECTS)
         except OpaqueValue:
             raise NotShardable(RESULTS) from None
         except Exception:
-            if not observer.obstacle:
+            if not tracer.obstacle:
                 raise
         finally:
             self.counters |= self._watch.counters()
             self._watch.restore()
         has_unsupported_gradients = any(
-            options.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values()
+            options.grad_outputs_fn is None or each.is_sparse or each.is_complex() for each in gradients.values()
         )
-        if observer.obstacle or has_unsupported_gradients:
-            raise NotShardable(observer.obstacle or HAS_SIDE_EFFECTS)
+        if tracer.obstacle or has_unsupported_gradients:
+            raise NotShardable(tracer.obstacle or HAS_SIDE_EFFECTS)
         zeros = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
-        owners = () if options.seeds is None else (*self._trained, *inputs)
+        owners = () if options.grad_outputs_fn is None else (*self._trained, *inputs)
         sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in owners])
         values = [each.detach().as_subclass(Tensor) for each in results]
-        return RunResult(values, form, observer.seen, sums, fills, depends, duplicate_outputs(results))
+        return RunResult(
+            values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, duplicate_outputs(results)
+        )
 
 
 def _has_gradient(leaf: Any) -> bool:

@@ -65,10 +65,10 @@ class ShardabilityCheck:
         if any(isinstance(layer, SCRIPT_MODULE) for layer in sandbox.layers):
             return ShardingSpec(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
-            for cuts, size in self._candidates(before):
-                rules = before.counts if before is not None and before.cuts == cuts else {}
+            for batch_dims, size in self._candidates(before):
+                rules = before.counts if before is not None and before.batch_dims == batch_dims else {}
                 sharding_spec = self._check_candidate(
-                    ShardComparison(self._run, self._arguments.leaves, cuts, size, required_samples), rules
+                    ShardComparison(self._run, self._arguments.leaves, batch_dims, size, required_samples), rules
                 )
                 if sharding_spec.obstacle in ("", ONE_SAMPLE, *IMPURE):
                     return sharding_spec._replace(counters=frozenset(sandbox.counters))
@@ -93,7 +93,7 @@ class ShardabilityCheck:
                 dims = (dim if shape[dim : dim + 1] == (size,) else shape.index(size) for shape in fitting.values())
                 found.append((dict(zip(fitting, dims, strict=True)), size))
         # A batch of one can be the second dimension of a sequence.
-        yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
+        yield from sorted(found, key=lambda each: before is None or each[0] != before.batch_dims)
 
     def _check_candidate(self, comparison: ShardComparison, rules: counts.CountingRules) -> ShardingSpec:
         """Check one candidate. `rules` holds the rules for weighting samples in a mean that earlier checks did not rule out."""
@@ -103,16 +103,24 @@ class ShardabilityCheck:
             run = comparison.begin()
             on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu and not is_cpu)
             sharding_spec = ShardingSpec(
-                "", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=rules
+                "",
+                run.structure,
+                run.trace.uses_rng,
+                run.trace.uses_batch_statistics,
+                comparison.batch_dims,
+                counts=rules,
             )
             sharding_spec = sharding_spec._replace(
-                fills=run.fills, on_host=on_host, depends=run.depends, output_aliases=run.output_aliases
+                fills_input_dict=run.fills_input_dict,
+                on_host=on_host,
+                output_dependencies=run.output_dependencies,
+                output_aliases=run.output_aliases,
             )
             if self._sandbox.counters and not comparison.repeats_results():
                 return sharding_spec.refused(HAS_SIDE_EFFECTS)
             if comparison.size < 2:
                 return sharding_spec.refused(ONE_SAMPLE)
-            if sharding_spec.normalizes and comparison.size < 2 * self._min_batch_norm:
+            if sharding_spec.uses_batch_statistics and comparison.size < 2 * self._min_batch_norm:
                 return sharding_spec  # too small to shard; a larger batch triggers another check
             return comparison.complete(sharding_spec)
         except NotShardable as error:

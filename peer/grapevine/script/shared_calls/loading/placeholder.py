@@ -96,13 +96,13 @@ class PlaceholderTensor(Tensor):
             if not each.dim():
                 continue
             if type(each) is PlaceholderTensor or (type(each) is Tensor and not any(each is given for given in inputs)):
-                mark(each, origin)
+                make_placeholder(each, origin)
             elif name != "broadcast_tensors" and not _is_small(each):
                 origin.reject("the script copies its batches into another large tensor")
         return result
 
 
-def mark(tensor: Any, origin: PlaceholderOrigin) -> None:
+def make_placeholder(tensor: Any, origin: PlaceholderOrigin) -> None:
     """Turn a tensor into a placeholder."""
     tensor.__class__ = PlaceholderTensor
     tensor.skipped_batch = origin

@@ -23,7 +23,7 @@ from grapevine.script.shared_calls.loading.outline import BatchOutline, decode
 from grapevine.script.shared_calls.loading.placeholder import (
     PlaceholderTensor,
     as_tensors,
-    mark,
+    make_placeholder,
     tensors_in,
     tracked_constructors,
 )
@@ -237,7 +237,7 @@ class BatchSkipper:
         origin = SkippedBatches(self, {history: communicator.position[0]}, communicator.status.loaded)
         try:
             changes = dict(decode(logged.changes))
-            batch = decode(logged.outline, history.classes or {}, partial(mark, origin=origin))
+            batch = decode(logged.outline, history.classes or {}, partial(make_placeholder, origin=origin))
         except (ValueError, TypeError):
             return None
         if not self.is_skipping:

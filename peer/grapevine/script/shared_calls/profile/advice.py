@@ -246,12 +246,12 @@ class BottleneckAnalysis(NamedTuple):
 def min_rows(signature: CallSignature, min_batch_norm: int) -> int:
     """Return the smallest number of samples that a shard of this call signature may have."""
     assert signature.sharding_spec is not None
-    return max(signature.sharding_spec.min_rows, min_batch_norm if signature.sharding_spec.normalizes else 1)
+    return max(signature.sharding_spec.min_rows, min_batch_norm if signature.sharding_spec.uses_batch_statistics else 1)
 
 
 def _small_batch_bottleneck(signature: CallSignature) -> str:
     """Return the key of the bottleneck for batches that are too small to shard."""
-    return "norm" if signature.sharding_spec is not None and signature.sharding_spec.normalizes else "rows"
+    return "norm" if signature.sharding_spec is not None and signature.sharding_spec.uses_batch_statistics else "rows"
 
 
 def _has_inefficient_shards(signature: CallSignature) -> bool:

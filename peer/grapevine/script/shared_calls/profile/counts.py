@@ -4,8 +4,8 @@ A model may average over samples or over non-padding tokens, and both look the s
 therefore keeps every counting rule that explains the denominators which it observed. A forward pass is sharded only if all remaining
 rules give the same weights for its batch.
 
-In this module, `leaves` are the flattened arguments of a forward pass, and `cuts` maps the index of each batched argument to its batch
-dimension.
+In this module, `leaves` are the flattened arguments of a forward pass, and `batch_dims` maps the index of each batched argument to its
+batch dimension.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class CountingRule(NamedTuple):
     value: int = 0
     first_column: int = 0
 
-    def of(self, leaves: Sequence[Any], cuts: Mapping[int, int]) -> Tensor:
+    def of(self, leaves: Sequence[Any], batch_dims: Mapping[int, int]) -> Tensor:
         """Return the count of each sample, with shape [batch size]."""
         if self.argument < 0:
-            argument, dim = next(iter(cuts.items()))
+            argument, dim = next(iter(batch_dims.items()))
             return torch.ones(leaves[argument].shape[dim], dtype=torch.float64, device="cpu")
-        counted = (leaves[self.argument].as_subclass(Tensor) != self.value).movedim(cuts[self.argument], 0)
+        counted = (leaves[self.argument].as_subclass(Tensor) != self.value).movedim(batch_dims[self.argument], 0)
         counted = counted[:, self.first_column :] if self.first_column else counted
         rows: Tensor = counted.reshape(len(counted), -1).sum(1).cpu().double()
         return rows
@@ -51,7 +51,7 @@ CountingRules: TypeAlias = Mapping[int, frozenset[CountingRule]]
 
 def explain(
     leaves: Sequence[Any],
-    cuts: Mapping[int, int],
+    batch_dims: Mapping[int, int],
     split: int,
     denominators: Sequence[Sequence[float]],
     compared: Collection[int],
@@ -60,7 +60,7 @@ def explain(
 
     Args:
         leaves: The flattened arguments of the check.
-        cuts: The batch dimension of each batched argument.
+        batch_dims: The batch dimension of each batched argument.
         split: The number of samples in the first of the two shards.
         denominators: The denominators observed with the full batch, the first shard and the second shard.
         compared: Values that the model used in comparisons, and that may therefore mark padding.
@@ -68,7 +68,7 @@ def explain(
     if len({len(each) for each in denominators}) > 1:
         return None
     rules = [CountingRule()]
-    for argument in cuts:
+    for argument in batch_dims:
         leaf = leaves[argument]
         if not leaf.is_floating_point():
             values = {*PADDING, *compared}
@@ -77,7 +77,7 @@ def explain(
         else:
             continue
         rules += [CountingRule(argument, value, first) for value in values for first in range(min(leaf.dim(), 2))]
-    counted = {rule: rule.of(leaves, cuts) for rule in rules}
+    counted = {rule: rule.of(leaves, batch_dims) for rule in rules}
     found = {}
     for index, (full, first, second) in enumerate(zip(*denominators, strict=True)):
         if full == first == second:
@@ -98,10 +98,10 @@ def narrow(old: CountingRules, new: CountingRules) -> CountingRules | None:
     return {**old, **both} if all(both.values()) else None
 
 
-def weights_of(counts: CountingRules, leaves: Sequence[Any], cuts: Mapping[int, int]) -> tuple[Tensor, Tensor]:
+def weights_of(counts: CountingRules, leaves: Sequence[Any], batch_dims: Mapping[int, int]) -> tuple[Tensor, Tensor]:
     """Return the weight of each sample in a mean, and how much the counting rules disagree about it. Both have shape [batch size]."""
     rules = sorted(frozenset().union(*counts.values())) or [CountingRule()]
-    counted = torch.stack([rule.of(leaves, cuts) for rule in rules])
+    counted = torch.stack([rule.of(leaves, batch_dims) for rule in rules])
     weights = counted / counted.sum(1, keepdim=True).clamp(min=1)
     # If one rule counts all samples equally, the samples that are outliers under another rule distinguish the two.
     relative = counted / counted.amax(1, keepdim=True).clamp(min=1)

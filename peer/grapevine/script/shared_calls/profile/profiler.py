@@ -35,7 +35,7 @@ Sums: TypeAlias = defaultdict[str, float]
 
 #: The peer's web page and metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
 NUM_SNAPSHOTS: Final = 4
-MARK_SECONDS: Final = 10.0
+SNAPSHOT_SECONDS: Final = 10.0
 #: The costs of at most this many call signatures are reported to the daemon, at this interval.
 MAX_SIGNATURES: Final = 64
 COSTS_SECONDS: Final = 0.2
@@ -108,7 +108,7 @@ class Profiler:
         if self._totals.differs:  # resolved, because this peer loaded the state of another one
             self.set_problem("", differs=False)
         for signature in self.signatures:
-            signature.whole_seconds = 0.0
+            signature.replicated_seconds = 0.0
 
     def interrupt(self) -> None:
         """Pause the measurement until `begin`, because fast-forwarded steps do not reflect the speedup."""
@@ -267,7 +267,7 @@ class Profiler:
         cost = self.timer.cost(has_local_peers=self.num_local > 1)
         return cost._replace(credit=0.0) if self.bypass.is_active else cost
 
-    def see(self, view: DaemonReply) -> None:
+    def handle_reply(self, view: DaemonReply) -> None:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
         self._view = view
         now = time.monotonic()
@@ -301,7 +301,7 @@ class Profiler:
     def report(self) -> tuple[dict[int, CallCost] | None, ScriptTotals]:
         """Return the costs per call signature and the script's totals, for the daemon. The costs are None if no update is due."""
         is_new = any(
-            1 < signature.costs.num_calls < FIRST_CALLS and signature.whole_seconds > COSTS_SECONDS / 10
+            1 < signature.costs.num_calls < FIRST_CALLS and signature.replicated_seconds > COSTS_SECONDS / 10
             for signature in self.signatures
         )
         if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
@@ -312,7 +312,7 @@ class Profiler:
             for signature in self.signatures
             if signature.sharding_spec is not None and not (signature.sharding_spec.obstacle or signature.is_whole)
         ]
-        shardable.sort(key=lambda signature: -signature.whole_seconds - signature.costs.forward)
+        shardable.sort(key=lambda signature: -signature.replicated_seconds - signature.costs.forward)
         costs = {
             signature.number: signature.costs.report(
                 self.min_rows(signature), self.steps - signature.first_step
@@ -341,7 +341,7 @@ class Profiler:
     def _recent(self) -> Sums:
         """Return the increase of the totals over about the last 30 seconds, or over the last few steps if these take longer."""
         now = self._at_step.copy()
-        if now["all"] >= self._snapshots[-1]["all"] + MARK_SECONDS:
+        if now["all"] >= self._snapshots[-1]["all"] + SNAPSHOT_SECONDS:
             self._snapshots.append(now)
         return _increase(self._snapshots[0], now)
 

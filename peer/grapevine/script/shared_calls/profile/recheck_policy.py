@@ -58,7 +58,7 @@ class RecheckPolicy:
         if switches not in self._checked_options and len(self._checked_options) < MAX_OPTION_COMBINATIONS:
             self.is_urgent = True
 
-    def see(self, call: int, values: Mapping[Hashable, object]) -> None:
+    def observe_values(self, call: int, values: Mapping[Hashable, object]) -> None:
         """Update the watched values, and require a check if one changed after it had been stable."""
         for name, value in values.items():
             if (watched := self._watched.get(name)) is None:

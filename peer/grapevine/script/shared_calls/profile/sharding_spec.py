@@ -46,43 +46,47 @@ class ShardingSpec(NamedTuple):
 
     Attributes:
         obstacle: Why the forward pass can't be sharded. Empty if it can.
-        form: The structure of the outputs. None unless the forward pass is known to be free of side effects.
-        draws: Whether it uses random numbers.
-        normalizes: Whether it uses batch statistics, as BatchNorm does.
-        cuts: The batch dimension of each argument that has one.
-        joins: How each output is merged.
+        structure: The structure of the outputs. None unless the forward pass is known to be free of side effects.
+        uses_rng: Whether it uses random numbers.
+        uses_batch_statistics: Whether it uses batch statistics, as BatchNorm does.
+        batch_dims: The batch dimension of each argument that has one.
+        merge_rules: How each output is merged.
         counts: The rules for weighting the shards in outputs that are means.
         min_rows: The smallest allowed shard size.
         num_rows: The batch size in the check, or 0 if the check found no merge rules.
-        fills: Whether the model writes its outputs into the dict that is its first argument, and returns that dict.
+        fills_input_dict: Whether the model writes its outputs into the dict that is its first argument, and returns that dict.
         on_host: The outputs that are on the CPU although the module is not. Devices are not stored, because they vary between peers.
-        depends: For each output, the other outputs on which it depends.
+        output_dependencies: For each output, the other outputs on which it depends.
         output_aliases: For each output that repeats an earlier one, the index of that one.
         counters: The names of the numeric variables outside the module that the forward pass changes.
     """
 
     obstacle: str
-    form: OutputStructure | None = None
-    draws: bool = False
-    normalizes: bool = False
-    cuts: Mapping[int, int] = {}
-    joins: tuple[MergeRule, ...] = ()
+    structure: OutputStructure | None = None
+    uses_rng: bool = False
+    uses_batch_statistics: bool = False
+    batch_dims: Mapping[int, int] = {}
+    merge_rules: tuple[MergeRule, ...] = ()
     counts: CountingRules = {}  # noqa: RUF012
     min_rows: int = 1
     num_rows: int = 0
-    fills: bool = False
+    fills_input_dict: bool = False
     on_host: frozenset[int] = frozenset()
-    depends: Mapping[int, frozenset[int]] = {}
+    output_dependencies: Mapping[int, frozenset[int]] = {}
     output_aliases: Mapping[int, int] = {}
     counters: frozenset[str] = frozenset()
 
     def refused(self, obstacle: str) -> ShardingSpec:
         """Return a copy that forbids sharding for this reason."""
-        return self._replace(obstacle=obstacle, form=None if obstacle in IMPURE else self.form)
+        return self._replace(obstacle=obstacle, structure=None if obstacle in IMPURE else self.structure)
 
     def shards_like(self, other: ShardingSpec | None) -> bool:
         """Return whether both allow sharding, and split the arguments and merge the outputs in the same way."""
-        if other is None or self.form is None or other.form is None or self.obstacle or other.obstacle:
+        if other is None or self.structure is None or other.structure is None or self.obstacle or other.obstacle:
             return False
-        is_same = (self.cuts, self.joins, self.normalizes) == (other.cuts, other.joins, other.normalizes)
-        return is_same and self.output_aliases == other.output_aliases and self.form.matches(other.form)
+        is_same = (self.batch_dims, self.merge_rules, self.uses_batch_statistics) == (
+            other.batch_dims,
+            other.merge_rules,
+            other.uses_batch_statistics,
+        )
+        return is_same and self.output_aliases == other.output_aliases and self.structure.matches(other.structure)

@@ -149,16 +149,16 @@ class CallStatistics:
             steps: The optimizer steps since the first forward pass. One all-reduce per step is assumed until one is measured.
         """
         if count := self.num_shared:
-            communicator = (self.num_exchanges + self.num_sums) / count
+            exchanges = (self.num_exchanges + self.num_sums) / count
             results = self.result_bytes / count
             gradients = self.gradient_bytes / count
         else:
-            communicator = 1.0
+            exchanges = 1.0
             results = self.result_bytes
             gradients = 0.0
         if self.trained_bytes and not self.num_sums:
             sums = min(max(steps, 1) / max(self.num_calls, 1), 1.0)
-            communicator = communicator + sums
+            exchanges += sums
             gradients = sums * self.trained_bytes
         return CallCost(
             self.rows,
@@ -166,7 +166,7 @@ class CallStatistics:
             self.shard_rate or self.replicated_rate,
             self.seconds,
             self.work * self.call_timer.paces["shared"],
-            communicator,
+            exchanges,
             results,
             gradients,
             self.max_rows,
@@ -191,9 +191,9 @@ class CallSignature:
         unchecked_seconds: The duration of a forward pass before the first check.
         recheck_policy: Schedules additional checks while it is sharded.
         first_unchecked_step: The step of the first sharded forward pass since the last check.
-        draws: Whether it uses random numbers. The first check that finds the output structure sets this, so all peers agree on it.
+        uses_rng: Whether it uses random numbers. The first check that finds the output structure sets this, so all peers agree on it.
         is_whole: Whether it must be replicated because its backward pass needs all samples on every peer.
-        whole_seconds: The total time of its replicated passes.
+        replicated_seconds: The total time of its replicated passes.
     """
 
     def __init__(self, number: int, label: str, first_step: int) -> None:
@@ -207,12 +207,12 @@ class CallSignature:
         self.unchecked_seconds = 0.0
         self.recheck_policy = RecheckPolicy()
         self.first_unchecked_step: int | None = None
-        self.draws: bool | None = None
+        self.uses_rng: bool | None = None
         self._retry_delay = 1  # forward passes between the next failed check and its retry
         self.inventory: ReusableInventory | None = None  # cached during a fast-forward
         self.was_checked_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
         self.is_whole = False
-        self.whole_seconds = 0.0
+        self.replicated_seconds = 0.0
         self.outer: CallSignature | None = None  # the outermost enclosing module that can't be sharded
         self.is_in_step = False  # whether it trains or occurs in most steps, unlike an occasional evaluation
         self._num_steps = 0  # the steps in which it occurred
@@ -250,8 +250,8 @@ class CallSignature:
         if sharding_spec.obstacle not in ("", MIXES_SAMPLES, ONE_SAMPLE, ARGUMENTS):
             self.due = self.costs.num_calls + self._retry_delay
             self._retry_delay = 4 * self._retry_delay
-        if self.draws is None and sharding_spec.form is not None:
-            self.draws = sharding_spec.draws
+        if self.uses_rng is None and sharding_spec.structure is not None:
+            self.uses_rng = sharding_spec.uses_rng
 
     def refuse(self, obstacle: str) -> None:
         """Stop sharding until the next check, because a shard contradicted the result of the last one."""

@@ -25,7 +25,7 @@ from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import Position, StateOffer
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.communicator import Communicator
-from grapevine.script.shared_calls.mismatch import CHECKPOINT_MISMATCHES, OTHER_TRAINING
+from grapevine.script.shared_calls.mismatch import CHECKPOINT_MISMATCHES, DIFFERENT_RUN
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
 from grapevine.script.shared_calls.recovery.reads import TensorReadLog
 from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
@@ -185,7 +185,7 @@ class FastForward:
                 self.on_checkpoint(self._state["values"])
             is_checked = self._communicator.link.view.can_resume and not self.accepts_changes
             if is_checked and self._state is not None and self._state["first settings"] not in (None, settings):
-                raise ClusterError(OTHER_TRAINING.format(CHECKPOINT_MISMATCHES["settings"]), ExitCode.REFUSED)
+                raise ClusterError(DIFFERENT_RUN.format(CHECKPOINT_MISMATCHES["settings"]), ExitCode.REFUSED)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Repair any drift after an optimizer step, and then load or save the state if that is due."""
@@ -315,13 +315,13 @@ class FastForward:
         self._follows_end = state["is_final"]
         communicator.has_zeros = False
         self._final = state if state["is_final"] else None
-        for kind in communicator.profiler.signatures:
+        for signature in communicator.profiler.signatures:
             if (
-                kind.sharding_spec
-                and not kind.is_unchecked
-                and (kind.sharding_spec.obstacle or kind.was_checked_on_zeros)
+                signature.sharding_spec
+                and not signature.is_unchecked
+                and (signature.sharding_spec.obstacle or signature.was_checked_on_zeros)
             ):
-                kind.due = 0  # check again, because the last check used stale weights or placeholder inputs
+                signature.due = 0  # check again, because the last check used stale weights or placeholder inputs
         communicator.profiler.begin()
         if communicator.link.view.can_resume:
             self.on_resume(state["values"])

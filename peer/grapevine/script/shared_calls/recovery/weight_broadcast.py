@@ -17,7 +17,7 @@ from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS
 from grapevine.script.devices.transfers import overwrite
 from grapevine.script.shared_calls.communicator import Communicator
-from grapevine.script.shared_calls.positions import LAST
+from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.script.shared_calls.recovery.state import TrainingObjects
 from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from grapevine.script.shared_calls.tensors.digests import number_of
@@ -89,7 +89,7 @@ def _broadcast(communicator: Communicator, source: int, tensors: Sequence[Tensor
             chunk.view(each.shape).copy_(each)
 
     # This position renumbers no other all-reduce, so uninvolved peers can skip it. The name keeps the vector out of checkpoints.
-    position = (*communicator.position[:2], 2 * LAST)
+    position = (*communicator.position[:2], 2 * OUTPUTS_INDEX)
     name = f"{GRADIENTS} healed {number_of(sizes)}"
     vector = communicator.all_reduce_at(
         position, AllReduceRequest(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill)

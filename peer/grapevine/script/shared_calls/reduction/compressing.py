@@ -26,7 +26,7 @@ from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Position
 from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
-from grapevine.script.shared_calls.reduction.request import RATIO, AllReduceRequest
+from grapevine.script.shared_calls.reduction.request import RATIO_SEPARATOR, AllReduceRequest
 from grapevine.script.shared_calls.tensors.call_context import Precision
 
 #: Error-feedback residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
@@ -114,14 +114,14 @@ class GradientCompressor:
         loaded = set[int]()  # the peers whose shards' gradients are in the codec
         first, second = codec.sizes
 
-        def fill(write: Callable[[Tensor], object], size: int, machines: Sequence[int], vector: Tensor) -> None:
+        def fill(write: Callable[[Tensor], object], size: int, peers: Sequence[int], vector: Tensor) -> None:
             """Write the factors for these peers' shards into the vector, followed by the has-gradient flags if it has room for them."""
-            if loaded != set(machines):
+            if loaded != set(peers):
                 codec.unload()
-                compute(machines)
+                compute(peers)
                 codec.load([*map(gradients.get, layout.parameters)], self.scale)
                 loaded.clear()
-                loaded.update(machines)
+                loaded.update(peers)
             flat = vector[:size] if device == vector.device else vector.new_empty(size, device=device)
             write(flat)
             vector[:size] = flat
@@ -133,7 +133,7 @@ class GradientCompressor:
         ) -> tuple[Tensor | None, bool]:
             """Run one all-reduce of factors. Return its result or None, and whether it includes this peer's input."""
             total = uncompressed._replace(
-                name=f"{uncompressed.name} {label}{RATIO}{communicator.ratio:g}",
+                name=f"{uncompressed.name} {label}{RATIO_SEPARATOR}{communicator.ratio:g}",
                 fingerprint=self._fingerprint(uncompressed) if num_flags else uncompressed.fingerprint,
                 size=size + num_flags,
                 fill=partial(fill, write, size),

@@ -80,7 +80,7 @@ class BackwardPass(NamedTuple):
         signature: The call signature of its forward pass.
         parameters: The parameters that it trains.
         rows: The number of samples in each peer's shard.
-        seeds: The gradients with respect to the outputs of the forward pass.
+        grad_outputs: The gradients with respect to the outputs of the forward pass.
         num_bytes: The memory needed to retain the pass.
         add: Accumulates the gradients of a given peer's shard, computing them if necessary.
     """
@@ -88,7 +88,7 @@ class BackwardPass(NamedTuple):
     signature: CallSignature
     parameters: Sequence[Tensor]
     rows: ShardSizes
-    seeds: Sequence[Tensor]
+    grad_outputs: Sequence[Tensor]
     num_bytes: int
     add: Callable[[int, Gradients], object]
 
@@ -315,18 +315,18 @@ class PendingGradients:
     def _make_compute(self, passes: Sequence[BackwardPass]) -> Callable[[Sequence[int]], None]:
         """Return a function that fills `own` with the gradients of the given peers' shards, reusing those already computed."""
         gradients = self.own
-        participants = {machine for one in passes for machine in one.rows}
+        participants = {peer for one in passes for peer in one.rows}
         done = {self._communicator.slot} & participants
 
-        def compute(machines: Sequence[int]) -> None:
-            if not done <= set(machines):
+        def compute(peers: Sequence[int]) -> None:
+            if not done <= set(peers):
                 done.clear()
                 gradients.clear()
-            for machine in sorted(set(machines) - done):
+            for peer in sorted(set(peers) - done):
                 with self._communicator.profiler.breakdown.on("shards again"):
                     for one in passes:
-                        one.add(machine, gradients)
-                done.add(machine)
+                        one.add(peer, gradients)
+                done.add(peer)
 
         return compute
 
@@ -340,8 +340,8 @@ class PendingGradients:
             rows.update(one.rows)
         compute = self._make_compute(passes)
 
-        def fill(machines: Sequence[int], vector: Tensor) -> None:
-            compute(machines)
+        def fill(peers: Sequence[int], vector: Tensor) -> None:
+            compute(peers)
             # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
             is_direct = layout.is_streamed or layout.device in (None, vector.device)
             flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
@@ -351,13 +351,12 @@ class PendingGradients:
             layout.write_flags(gradients, vector)
 
         name = f"{GRADIENTS} {number_of([(one.signature.number, one.rows) for one in passes], layout.stops)}"
-        digest = fingerprint(self._communicator.settings, (), [seed for one in passes for seed in one.seeds])
+        digest = fingerprint(self._communicator.settings, (), [each for one in passes for each in one.grad_outputs])
         division = dict(sorted(rows.items()))
-        signature = passes[0].signature.number
         num_flags = len(layout.parameters)
         return AllReduceRequest(
             name,
-            signature,
+            passes[0].signature.number,
             self._communicator.drift.widen(digest),
             division,
             layout.size,

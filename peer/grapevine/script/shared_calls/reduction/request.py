@@ -17,7 +17,7 @@ from grapevine.protocols.shared_calls.messages import (
 )
 
 #: The name of a compressed all-reduce ends with this text and the compression ratio.
-RATIO: Final = " ratio "
+RATIO_SEPARATOR: Final = " ratio "
 
 
 class AllReduceRequest(NamedTuple):

@@ -47,11 +47,11 @@ class Precision:
     """A snapshot of a device's autocast state and of the grad mode.
 
     Attributes:
-        records: Whether gradients were enabled.
+        is_grad_enabled: Whether gradients were enabled.
     """
 
     def __init__(self, device: torch.device) -> None:
-        self.records = torch.is_grad_enabled()
+        self.is_grad_enabled = torch.is_grad_enabled()
         kinds = [kind for kind in {"cpu", device.type} if torch.amp.is_autocast_available(kind)]
         self._autocast = [(kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)) for kind in kinds]
 
@@ -63,7 +63,7 @@ class Precision:
     def restored(self, *, autocast: bool = True) -> AbstractContextManager[object]:
         """Return a context that restores this state. It bypasses autocast's weight cache, which the script's own forward passes use."""
         stack = ExitStack()
-        stack.enter_context(torch.set_grad_enabled(self.records))
+        stack.enter_context(torch.set_grad_enabled(self.is_grad_enabled))
         for kind, dtype, is_enabled in self._autocast:
             if is_enabled or torch.is_autocast_enabled(kind):
                 stack.enter_context(torch.autocast(kind, dtype, is_enabled and autocast, cache_enabled=False))

@@ -37,7 +37,7 @@ class PackedResult(NamedTuple):
         requires_grad: Whether it requires a gradient.
         dim: Its batch dimension, `ADDED` if the shards are summed, or `SAME` if it is equal in all shards.
         weight: The shard's weight in that sum.
-        travels: Whether its values are sent with the forward pass, rather than gathered on demand.
+        is_eager: Whether its values are sent with the forward pass, rather than gathered on demand.
         value: Its values, or None if they are not sent or the log dropped them.
     """
 
@@ -46,7 +46,7 @@ class PackedResult(NamedTuple):
     requires_grad: bool
     dim: int
     weight: float
-    travels: bool
+    is_eager: bool
     value: Tensor | None
 
 
@@ -54,16 +54,16 @@ ADDED: Final = -1
 SAME: Final = -2
 
 
-def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 1.0) -> PackedResult:
-    """Return a tensor as a `PackedResult`, which includes its values only if `travels` is set."""
+def describe(tensor: Tensor, *, is_eager: bool, dim: int = SAME, weight: float = 1.0) -> PackedResult:
+    """Return a tensor as a `PackedResult`, which includes its values only if `is_eager` is set."""
     return PackedResult(
         tensor.dtype,
         tuple(tensor.shape),
         tensor.requires_grad,
         dim,
         weight,
-        travels,
-        tensor if travels else None,
+        is_eager,
+        tensor if is_eager else None,
     )
 
 
@@ -107,7 +107,7 @@ def pack(results: Sequence[PackedResult], extra: Any = None) -> bytes:
     large: list[bytes] = []
     for each in on_host(results):
         dtype = str(each.dtype).removeprefix("torch.")
-        rows.append([dtype, each.shape, each.requires_grad, each.dim, each.weight, each.travels])
+        rows.append([dtype, each.shape, each.requires_grad, each.dim, each.weight, each.is_eager])
         if each.value is not None:
             section = large if each.value.numel() > FEW else small
             section.append(bytes_of(each.value).numpy().tobytes())
@@ -130,7 +130,7 @@ def unpack(data: bytes) -> tuple[list[PackedResult], Any]:
             count = math.prod(each.shape)
             value = None
             section = 1 if count > FEW else 0
-            if each.travels and section < len(values):
+            if each.is_eager and section < len(values):
                 start = starts[section]
                 starts[section] += count * dtype.itemsize
                 content = bytearray(values[section][start : starts[section]])
@@ -146,13 +146,13 @@ def _read_header(header: bytes) -> tuple[list[PackedResult], Any]:
     """Parse and validate a header. Return the outputs without their values, and the extra value."""
     rows, extra = json.loads(header)
     results = []
-    for name, shape, requires_grad, dim, weight, travels in rows:
+    for name, shape, requires_grad, dim, weight, is_eager in rows:
         dtype = getattr(torch, name)
         if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):
             raise ValueError("invalid results")
         results.append(
             PackedResult(
-                dtype, tuple(map(int, shape)), bool(requires_grad), int(dim), float(weight), bool(travels), None
+                dtype, tuple(map(int, shape)), bool(requires_grad), int(dim), float(weight), bool(is_eager), None
             )
         )
     return results, extra

@@ -34,16 +34,16 @@ def slice_samples(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
     )
 
 
-def slice_arguments(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list[Any]:
+def slice_arguments(leaves: Sequence[Any], batch_dims: Mapping[int, int], rows: Rows) -> list[Any]:
     """Return the flattened arguments for some samples. Batch-first tensors keep their memory format.
 
     Args:
         leaves: The flattened arguments of the full batch.
-        cuts: The batch dimension of each argument that has one, by leaf index.
+        batch_dims: The batch dimension of each argument that has one, by leaf index.
         rows: The samples to select.
     """
     cut = list(leaves)
-    for place, dim in cuts.items():
+    for place, dim in batch_dims.items():
         part = slice_samples(leaves[place], dim, rows, leaves[place].shape[dim])
         cut[place] = part.contiguous() if dim else part
     return cut

@@ -17,17 +17,17 @@ from grapevine.script.shared_calls.tensors.rows import slice_samples
 EQUAL: Final = 1e-5
 
 
-def weight_of(join: MergeRule, share: float, fraction: float) -> float:
+def weight_of(merge_rule: MergeRule, share: float, fraction: float) -> float:
     """Return the weight of a shard's output in the merged output.
 
     Args:
-        join: The merge rule.
+        merge_rule: The merge rule.
         share: The shard's weight in a mean, such as its fraction of the tokens.
         fraction: Its fraction of the samples.
     """
-    if join == "mean":
+    if merge_rule == "mean":
         return share
-    return fraction if join == "same" else 1.0
+    return fraction if merge_rule == "same" else 1.0
 
 
 class ShardSplit(NamedTuple):
@@ -41,20 +41,20 @@ class ShardSplit(NamedTuple):
     rows: Sequence[range]
     shares: Sequence[float] | None
 
-    def error(self, join: MergeRule, whole: Tensor, parts: Sequence[Tensor]) -> float:
+    def error(self, merge_rule: MergeRule, whole: Tensor, parts: Sequence[Tensor]) -> float:
         """Return the relative error of merging `parts` with this rule, compared with `whole`. It is infinite if the rule does not apply."""
         if any(part.dim() != whole.dim() or part.dtype != whole.dtype for part in parts):
             return math.inf
-        if isinstance(join, int):
+        if isinstance(merge_rule, int):
             size = self.rows[-1].stop
-            if whole.dim() <= join or whole.shape[join] % size:
+            if whole.dim() <= merge_rule or whole.shape[merge_rule] % size:
                 return math.inf
             pairs = zip(parts, self.rows, strict=True)
-            return max(error_of(part, slice_samples(whole, join, rows, size)) for part, rows in pairs)
-        if join == "same" or any(part.shape != whole.shape for part in parts):
+            return max(error_of(part, slice_samples(whole, merge_rule, rows, size)) for part, rows in pairs)
+        if merge_rule == "same" or any(part.shape != whole.shape for part in parts):
             return 0.0 if all(torch.equal(part, whole) for part in parts) else math.inf
         weights = self.shares if whole.is_floating_point() else None
-        if join == "sum":
+        if merge_rule == "sum":
             weights = [1] * len(parts)
         if weights is None or whole.dtype is torch.bool:
             return math.inf
@@ -65,8 +65,12 @@ class ShardSplit(NamedTuple):
 
     def best_merge_rule(self, whole: Tensor, parts: Sequence[Tensor]) -> MergeRule:
         """Return the merge rule with the smallest error. In a tie, the more likely rule wins."""
-        joins = possible_merge_rules(whole, parts)
-        return min(joins, key=lambda join: max(self.error(join, whole, parts), EQUAL)) if joins[1:] else joins[0]
+        merge_rules = possible_merge_rules(whole, parts)
+        return (
+            min(merge_rules, key=lambda merge_rule: max(self.error(merge_rule, whole, parts), EQUAL))
+            if merge_rules[1:]
+            else merge_rules[0]
+        )
 
 
 def possible_merge_rules(whole: Tensor, parts: Sequence[Tensor]) -> list[MergeRule]:
@@ -78,8 +82,8 @@ def possible_merge_rules(whole: Tensor, parts: Sequence[Tensor]) -> list[MergeRu
     return ["mean", "same", "sum"] if not whole.dim() and whole.any() else ["same", "sum", "mean"]
 
 
-def varies_with_samples(result: Tensor, join: MergeRule) -> bool:
+def varies_with_samples(result: Tensor, merge_rule: MergeRule) -> bool:
     """Return whether an output varies with the samples, so that it could reveal a dependency between them."""
-    if isinstance(join, int):
-        return bool(result.numel()) and not torch.equal(result, result.narrow(join, 0, 1).expand_as(result))
-    return join != "same"
+    if isinstance(merge_rule, int):
+        return bool(result.numel()) and not torch.equal(result, result.narrow(merge_rule, 0, 1).expand_as(result))
+    return merge_rule != "same"
