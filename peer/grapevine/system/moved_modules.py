@@ -122,6 +122,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.script.shared_calls.recovery.healing": "grapevine.script.shared_calls.recovery.weight_broadcast",
         "grapevine.script.shared_calls.trials.trial": "grapevine.script.shared_calls.checks.shardability",
         "grapevine.script.shared_calls.trials.observing": "grapevine.script.shared_calls.checks.operator_trace",
+        "grapevine.script.shared_calls.trials.joins": "grapevine.script.shared_calls.checks.merge_rules",
         "grapevine.script.shared_calls.trials": "grapevine.script.shared_calls.checks",
         "grapevine.protocols.shared_calls.facts": "grapevine.protocols.shared_calls.shared_values",
         "grapevine.protocols.shared_calls.copying": "grapevine.protocols.shared_calls.state_transfer",
