@@ -310,7 +310,8 @@ class Cluster:
             seed=request.seed,
             ratio=request.compress_ratio,
         )
-        split.num_cores, split.on_first_step = self.num_cores, self._before_first_step
+        split.shards.num_cores = self.num_cores
+        split.on_first_step = self._before_first_step
         split.gradients.is_whole_process = self._optimizers is None
         for optimizer in self._optimizers or ():
             split.gradients.register(optimizer)
