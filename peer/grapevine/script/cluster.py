@@ -60,9 +60,9 @@ from grapevine.training.devices import accelerators_of
 
 T = TypeVar("T")
 
-#: The key of the `SharedValue` with the random generators.
+#: The key under which the peers agree on the RNG state.
 RANDOM: Final = 1 << 32
-#: The key of the `SharedValue` that identifies a run with checkpoints.
+#: The key under which the peers agree on the id of a run with checkpoints.
 RUN_ID: Final = 1 << 33
 #: The daemon's notices about other peers are polled at this interval.
 ADVICE_SECONDS: Final = 0.2
@@ -217,7 +217,7 @@ class Cluster:
             self._patches.enter_context(private_randomness(request, self._number, is_whole_process=is_whole_process))
         elif not has_seed:
             seed_generators(seed)
-        # Without a log, a checkpoint can't keep the order in which the first host has listed its folders.
+        # These engines can't store the first host's order of directory listings in a checkpoint, so listings are sorted.
         if request.seed is None and (request.is_gossip or (request.splits_loader and request.checkpoint is not None)):
             self._patches.enter_context(sorted_order())
         elif not request.is_gossip and (request.seed is None or request.checkpoint is not None):
@@ -247,8 +247,10 @@ class Cluster:
             self._patches.enter_context(self._files.active())
 
     def _train_alone(self, device: torch.device) -> None:
-        """Leave the cluster and remove all patches, because of an unsupported device. After the training has begun, this process stays:
-        its weights may be those of a fast-forward, and forward passes on the device are replicated."""
+        """Leave the cluster and remove all patches, because the script uses an unsupported device.
+
+        Do nothing once training has begun: the weights may be stale after a fast-forward. Forward passes on the device are then replicated.
+        """
         if self.has_trained or os.getpid() != self._pid or _active is not self:
             return
         self.close(is_complete=False)

@@ -55,7 +55,7 @@ from grapevine.system.torch_internals import (
 
 T = TypeVar("T")
 
-#: After the end of the training, a script that still asks for this many epochs waits for a number of steps that never comes.
+#: A script that starts more empty epochs than this after training is complete is stopped: it waits for a step count that it can't reach.
 MAX_EMPTY_PASSES: Final = 1000
 #: A position describes at most this many training loaders.
 MAX_LOADERS: Final = 64
@@ -64,8 +64,10 @@ _active: Batches | None = None
 
 
 class TrainingComplete(SystemExit):
-    """The training is complete on all peers, but this loop does not end with its data. A program of the user ends with exit code 0, or
-    continues after its `with` block."""
+    """Ends a loop that keeps running after the cluster completed the training.
+
+    The script exits with code 0, or continues after its `with grapevine.join(...)` block.
+    """
 
     def __init__(self) -> None:
         super().__init__(0)
@@ -155,8 +157,10 @@ class Batches:
 
     @property
     def digest(self) -> int:
-        """Identifies the samples of the last batch that the script has used, or 0 if unknown. If the peers have different digests, their
-        data have different orders. For a stream, the digest contains only the number of worker processes and the position."""
+        """A hash of the last used batch's indices, or 0 if unknown. Peers with different digests read their data in different orders.
+
+        For an `IterableDataset`, it covers only the number of workers and the position.
+        """
         return self._steps.digest
 
     @property
@@ -171,7 +175,7 @@ class Batches:
 
     @property
     def epoch(self) -> int:
-        """How many batches the loop of the last step reads, or 0 if unknown. Of several loaders, the longest one counts."""
+        """The number of batches per epoch of the last step's loader, or 0 if unknown. With several loaders, the longest one counts."""
         looped = [each for each in self._steps.latest if each.is_looped]
         return max((each.num_poisson_batches or each.length or 0 for each in looped or self._steps.latest), default=0)
 
@@ -367,7 +371,7 @@ class Batches:
     def _is_skipped(self, progress: Progress) -> bool:
         """Return whether the next batch that a pass requests is a placeholder.
 
-        The last batch before the target is real, because the script adds it to its sums after it received those of the run."""
+        The last batch before the target is real, because the script adds it to its running totals after they were restored."""
         if self._target is None or progress.source.is_cycled or not self._trains_with(progress):
             return False
         return has_used(self._target, progress.first, progress.length, progress.num_requested + 1)
@@ -460,7 +464,7 @@ class Batches:
         return new
 
     def _after_pass(self, source: Source) -> None:
-        """Handle that the script has dropped the iterator of a pass, for instance with `break`."""
+        """Return to the RNG state that all peers share when the script drops a loader's iterator, for instance with `break`."""
         is_idle = not (self._starting or self._reading) and self._is_own_thread()
         if _active is self and is_idle and source.is_training and self.random.is_own:
             self.random.leave_pass(self._num_passes)
@@ -477,7 +481,7 @@ class Batches:
 
     @contextmanager
     def _read_samples(self) -> Iterator[None]:
-        """Leave the loaders alone that this thread reads inside a `with` block."""
+        """Mark this thread as loading samples, so that a DataLoader nested inside the dataset is not sharded."""
         thread = threading.get_ident()
         is_first = thread not in self._reading
         self._reading.add(thread)
@@ -561,7 +565,7 @@ class Batches:
             self.on_training_break()
 
     def _need_two(self, make: Method) -> Method:
-        """BatchNorm needs at least two samples."""
+        """Wrap BatchNorm's constructor so that shards are padded to two samples, which BatchNorm needs."""
 
         def new(module: Any, *args: Any, **options: Any) -> None:
             self.min_samples = 2

@@ -174,7 +174,7 @@ class Pass(Progress):
 
     Attributes:
         is_rotated: Whether the batch order differs from that on the other peers.
-        order_at_start: The state of `order` before the pass.
+        order_at_start: The samplers' RNG state before the pass.
     """
 
     is_rotated = False
@@ -290,8 +290,7 @@ class Modes:
         return len(self._evaluated) > 0
 
     def on_step(self) -> None:
-        """Record the modules that are in evaluation mode during a step. They are frozen layers or teachers, and do not indicate an
-        evaluation."""
+        """Ignore the modules that are in eval mode during an optimizer step from now on. They are frozen layers or teachers."""
         if self.is_evaluation:
             self._frozen |= self._evaluated
             self._evaluated.clear()

@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 class Phase(Enum):
-    """What a loop does with its data."""
+    """Where the training loop is relative to its optimizer step."""
 
     BEFORE_STEP = auto()  # it computes the gradient of a training batch
     AFTER_STEP = auto()  # it may still use this batch
@@ -17,7 +17,7 @@ class Phase(Enum):
 
 
 class PassPosition(TypedDict):
-    """A pass over a training loader.
+    """The position within one pass (usually an epoch) over a training loader.
 
     Attributes:
         first: The number of its first batch in the whole training. Together with `length`, it identifies the pass.
@@ -35,7 +35,7 @@ class PassPosition(TypedDict):
 
 
 class DataPosition(TypedDict):
-    """The position after a step.
+    """The position of all training loaders after a step.
 
     A script that skips steps can run other evaluations, for instance if it tests only its best models. Each evaluation draws a random
     number, so the position includes the generator from which the samplers shuffle.

@@ -47,7 +47,7 @@ class OrderState:
         return self.state is not None
 
     def separate(self) -> None:
-        """Use a copy from now on."""
+        """Fork the samplers' RNG state from the script's."""
         self.state = torch.default_generator.get_state()
 
     def enter(self) -> None:
@@ -91,7 +91,7 @@ class CommonRandom:
             self._order.enter()
         if others:
             random.seed(seed)
-            # Much faster than to read and write the state. numpy then forgets a normal number that it has in reserve.
+            # Swapping the generator is much faster than copying its state, but it discards numpy's cached Gaussian sample.
             self._numpy_generator = self._numpy_generator or numpy.random.MT19937(seed)
             set_bit_generator(self._numpy_generator)
 
@@ -126,7 +126,7 @@ class StepRandom:
         self._between = -1  # the seed of the last `leave_pass`
         self._num_entered = self._num_left = 0
         self._own = -1  # the seed of the last `enter`
-        self._common: Tensor | None = None  # the state of torch's generator at `enter`; None after `leave`
+        self._common: Tensor | None = None  # torch's shared RNG state, saved by `enter`; None while it is in use
         self._others: object = None  # the states of `random` and numpy at `enter`
 
     def enter(self, own_seed: int, *, is_pass: bool = True) -> None:
@@ -147,7 +147,7 @@ class StepRandom:
         return torch.initial_seed() == self._own
 
     def leave_batch(self) -> None:
-        """Continue with the random numbers from before a single batch."""
+        """Restore the shared RNG state if `enter` was called for a single batch."""
         if self._common is not None and self._others is None:
             torch.default_generator.set_state(self._common)
             for device, state in self._on_devices.items():
@@ -155,7 +155,7 @@ class StepRandom:
             self._common = None
 
     def leave_pass(self, number: int) -> None:
-        """Continue with random numbers that depend only on the number of the pass. Generators that it has not used stay as they are."""
+        """Reseed the RNGs identically on all peers after a pass. `random` and numpy are reseeded only if the pass used one of them."""
         if self._others is not None:
             self._common, self._num_left = None, self._num_left + 1
             seed = self._between = _mixed(self._seed, number, self._num_left)
@@ -206,16 +206,17 @@ def draws_at_start(loader: DataLoader[Any]) -> bool:
 
 
 def has_drawn(indices: Iterator[Any]) -> bool:
-    """Return whether the indices of a pass that has begun come from a finished list, so that no code of the script draws more of them."""
+    """Return whether a running sampler iterates over precomputed indices, and so draws no more random numbers."""
     if isinstance(indices, GeneratorType) and indices.gi_code is BatchSampler.__iter__.__code__:
         indices = getgeneratorlocals(indices).get("sampler_iter", indices)
     return type(indices) in FINISHED
 
 
 def rotate(iterator: Any, start: float) -> None:
-    """Let the iterator of a loader begin at a fraction of its batches. The first ones then follow at the end.
+    """Rotate a loader's batch order so that it begins at the fraction `start` of the epoch.
 
-    So peers that compute full batches read different ones, with any sampler. A sampler without an end is read only up to a limit."""
+    Peers that compute full batches then read different ones, with any sampler. At most MAX_ROTATED batches are reordered.
+    """
     batches = getattr(iterator, SAMPLER_ITERATOR)
     found = list(islice(batches, MAX_ROTATED))
     first = round(start * len(found))

@@ -60,7 +60,7 @@ class StepSamples:
         return distance >= 0 and distance % (self.batches_per_step or 1) == 0
 
     def begin_pass(self, progress: Progress) -> None:
-        """Handle a new pass. If batches of the last one are unused, its first batch does not begin a step."""
+        """Find the batch at which a new pass begins a step. Gradient accumulation may carry batches over from the previous pass."""
         count = self.batches_per_step or 1
         num_unused = sum(bool(batch.digest) and batch.origin.is_training for batch in self._received)
         if count > 1 and num_unused and progress.is_training:
@@ -120,8 +120,11 @@ class StepSamples:
         return [progress for progress in found if not progress.is_over] or found
 
     def _learn_lead(self, progress: Progress) -> None:
-        """Find out whether a framework receives batches before the loop uses them. Then the first step of a pass receives more batches than
-        the second one. The last step of a pass can be shorter for another reason."""
+        """Infer how many batches a step accumulates, and how many a framework prefetches.
+
+        With prefetching, the first step of a pass receives more batches than the second. A second step that ends the pass is ignored,
+        because it can be short anyway.
+        """
         progress.steps.append(progress.num_new)
         progress.num_new = 0
         if len(progress.steps) == 1:

@@ -58,7 +58,7 @@ class StreamBatch(NamedTuple):
 
 
 class _Later:
-    """Starts to read a dataset only when the first sample is needed, because its random numbers come with the first request."""
+    """Defers `iter(dataset)` until the first sample is needed, because the seed arrives with the first request."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
@@ -106,8 +106,10 @@ def _return(samples: Any) -> Any:
 
 
 def filled(own: Any, samples: Any, min_samples: int) -> Any:
-    """Return this peer's shard of the samples. If it is smaller than `min_samples`, repeat its sample, or the first one of the batch. The
-    mean gradient stays the same."""
+    """Pad the shard `own` to `min_samples` by repeating its sample, which keeps the mean gradient.
+
+    An empty shard is padded with the first sample of the full batch `samples`.
+    """
     return own if len(own) >= min_samples else [*(own if len(own) else samples[:1])] * min_samples
 
 

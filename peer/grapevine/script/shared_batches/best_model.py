@@ -63,7 +63,9 @@ def _is_score(tensor: Tensor) -> bool:
 
 
 class ModelFiles(KeptFiles):
-    """Also protects earlier files from deletion, and copies them if the script now chooses other names, as Lightning does.
+    """Keeps a fast-forwarding script from overwriting or deleting the model files that the run saved.
+
+    If the script now saves under different names, as Lightning does, the earlier files are copied to those names.
 
     Args:
         is_skipping: Returns whether the script is at a step that the run has made earlier.
@@ -84,7 +86,7 @@ class ModelFiles(KeptFiles):
         return self._earlier.describe(())
 
     def repair(self, described: Mapping[str, tuple[str, int]], steps: range) -> None:
-        """Replace the files of these skipped steps by those of the run, or else warn. Call this while the script still skips."""
+        """Replace the files written in these skipped steps by the run's, or else warn. Call this before the fast-forward ends."""
         self._earlier.expect(described)
         wrong = []
         for name, _ in self.describe().values():

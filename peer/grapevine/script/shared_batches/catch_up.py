@@ -48,7 +48,9 @@ RESTARTED: Final = f"the script ended while fast-forwarding, and was restarted. 
 
 
 class CatchUp:
-    """The state of one training loop. Positions count all-reduces, so a step of a GAN counts twice.
+    """Captures a loop's training state, and fast-forwards the loop to a received one.
+
+    "The run" is the training that produced the received state. Positions count all-reduces, so a step of a GAN counts twice.
 
     Attributes:
         files: Protects the files that the run wrote in the skipped steps.
@@ -56,8 +58,8 @@ class CatchUp:
         num_uncounted: The steps in a copied state that the script has neither made nor skipped.
         has_common_start: Whether all peers build the same initial weights.
         expects_checkpoint: Whether the loop is still in its first steps, after which it gets a checkpoint.
-        accepts_changes: `--resume-changed`.
-        is_aligned: Whether the loop counts the same steps as the peer whose state it got last.
+        accepts_changes: Whether a checkpoint may be resumed with a different data order (`--resume-changed`).
+        is_aligned: Whether the loop's step count matches that of the last received state.
     """
 
     def __init__(self, gradients: Gradients, batches: Batches) -> None:
@@ -74,7 +76,7 @@ class CatchUp:
         self._gradients, self._batches = gradients, batches
         batches.on_training_break = self.metrics.sync_counters
         batches.on_request = self.metrics.counters.correct_sums
-        self._state: dict[str, Any] = {}  # the state that waits for its step
+        self._state: dict[str, Any] = {}  # received, but not loaded until the script reaches its step
         self._target = 0
         self._is_checkpoint = self._has_printed = False
         self._skipped = range(0)
@@ -88,11 +90,11 @@ class CatchUp:
         self.metrics.counters.observe()
 
     def forbid_skipping(self) -> None:
-        """Make a late peer only copy the model, because its script has ended in skipped steps before."""
+        """Make a late peer copy the model without fast-forwarding, because an earlier attempt ended the script."""
         self._no_skip_notice = RESTARTED
 
     def restore_counters(self) -> None:
-        """Give the script the counters of a state that it has loaded in this step, if it has reached their statement."""
+        """Restore the script's counters from the state loaded in this step, if it is at the statement where they were saved."""
         if self._counters is not None and self.metrics.counters.restore(self._counters):
             self._counters = None
 
@@ -103,7 +105,7 @@ class CatchUp:
         self._num_sums = num_sums
 
     def _on_mismatch(self, reason: str) -> None:
-        """Warn once that skipped evaluations get other results than in the run. The counters undo what the script concludes from them."""
+        """Warn once that skipped evaluations differ from the run's. Restoring the counters later corrects best scores and patience."""
         has_right_weights = self._num_sums >= self._target
         if not (has_right_weights or self._has_other_metrics):
             self._has_other_metrics = True
@@ -135,7 +137,7 @@ class CatchUp:
 
     @property
     def follows_peer(self) -> bool:
-        """Whether the loop skips to the state of a running peer. It could copy that state without skipping."""
+        """Whether the loop is fast-forwarding to a running peer's state, which it could also copy directly."""
         return self.is_skipping and not self._is_checkpoint and self._num_sums < self._target
 
     def failure(self, num_sums: int) -> ClusterError | None:

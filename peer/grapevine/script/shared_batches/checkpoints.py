@@ -17,7 +17,7 @@ from grapevine.script.step_gradients.hooks import Gradients
 
 
 class CheckpointSender:
-    """Sends states with the names that `grapevine export` needs.
+    """Sends checkpoints to the daemon, with the parameter names that `grapevine export` needs.
 
     Args:
         sources: Returns the digest of each of the script's files.

@@ -12,7 +12,7 @@ from typing import Any, Final, TypedDict
 from grapevine.script.shared_batches.user_numbers import UserNumbers, user_frames, user_numbers
 from grapevine.script.state.read_keys import read_key
 
-#: A state has the lists of floats up to this length.
+#: Lists of floats up to this length are saved.
 MAX_FLOATS: Final = 100_000
 #: A wall-clock time up to this far in the future may be a deadline.
 DEADLINE_SECONDS: Final = 30 * 86400
@@ -33,7 +33,7 @@ class SavedCounters(TypedDict):
 
 
 class Counters:
-    """The numbers that the training has changed since they were first seen. Others, such as options, are left alone."""
+    """Saves and restores the script's numeric variables that change during training. Constants, such as options, are left alone."""
 
     def __init__(self) -> None:
         self._first_values: dict[str, Any] = {}

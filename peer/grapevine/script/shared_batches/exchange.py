@@ -60,7 +60,7 @@ class GradientExchange:
         self._alone = StepsAlone()  # the steps that the daemon does not know of yet
 
     def all_reduce(self, vector: Tensor, contribution: Contribution, computed: float) -> AllReduceResult | None:
-        """Replace the vector by the weighted mean of those of all peers. Return None if this peer is alone.
+        """Replace the vector by its weighted mean over all peers. Return None if the connection to the daemon is lost.
 
         Args:
             computed: How many seconds this peer has computed since the last exchange.

@@ -1,7 +1,7 @@
 """Records the values that a script reads from tensors, and returns them to a script that skips steps.
 
 Evaluations in skipped steps see constant weights. With the recorded values, the script still decides as the run did about early stopping,
-its learning rate and its best model. A read is identified by its step, its line, and its rank among the reads of this line."""
+its learning rate and its best model. A read is identified by its step, its source line, and its index among that line's reads."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class _Log:
 
 
 class Metrics:
-    """The values that one script has read.
+    """Records the script's tensor reads, such as `loss.item()`, and replays those of the run in skipped steps.
 
     Args:
         phase: Returns what the script does now.
@@ -119,7 +119,7 @@ class Metrics:
             log.replay(None)
 
     def move_to(self, step: int) -> None:
-        """Begin the reads that follow this step."""
+        """Start recording the reads after this step. Report a mismatch if the previous step's reads differed from the run's."""
         own, saved = self._evaluations.own, self._evaluations.saved
         if any(len(own[key]) < len(texts) for key, texts in saved.items() if key in own):
             self._on_mismatch("the script reads fewer values from tensors than the run did")
@@ -133,7 +133,7 @@ class Metrics:
 
     @untraced
     def sync_counters(self) -> None:
-        """Record the script's counters at a break of the training. In a skipped step, first overwrite them with those of the run."""
+        """Record the script's counters when an epoch ends or an evaluation begins. In a skipped step, first restore the run's values."""
         self._num_sums_since_break = 0
         self.counters.correct_sums()
         for text in self._counter_log.saved.get(COUNTERS, ()):

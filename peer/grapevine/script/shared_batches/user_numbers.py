@@ -33,7 +33,7 @@ _ADDITION: Final = re.compile(r"""\s*([\w.\["'\]]+)\s*(?:\+=|=\s*\1\s*\+)""")
 
 
 class Variable(NamedTuple):
-    """A number, None, or a list of floats, and its place `owner[name]`."""
+    """A script variable, stored at `owner[name]`, whose value is a number, None, or a list of floats."""
 
     owner: Any
     name: Any
@@ -61,7 +61,7 @@ class Variable(NamedTuple):
 
 
 class UserNumbers:
-    """The result of one search.
+    """The numeric variables that are reachable from the given stack frames.
 
     Attributes:
         variables: All variables that the search has found, by their paths.
@@ -90,7 +90,7 @@ class UserNumbers:
         return type(variable.value) is int and (variable.value in self._sizes or variable.value in lengths)
 
     def unfinished_sums(self) -> set[str]:
-        """Return the paths of the variables to which a running statement adds. It has already read their old values."""
+        """Return the paths of the targets of running statements like `total += f()`, which would overwrite a restored value."""
         paths = set()
         for frame, names in self._frames.items():
             if found := _ADDITION.match(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)):

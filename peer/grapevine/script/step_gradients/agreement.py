@@ -18,7 +18,7 @@ NUM_MARKS: Final = 2
 TOLERANCE: Final = 1e-3
 #: Warn only after this many consecutive mismatches, because a straggler can briefly be at a different batch.
 MAX_DIFFERENT: Final = 5
-#: What to print for each of the numbers.
+#: The warning for each fingerprint.
 WARNINGS: Final = (
     "the peers read their data in different orders, so they use some samples twice and others never; run the same script with the "
     "same data everywhere, seed its random generators, and do not skip steps based on the loss of a shard",

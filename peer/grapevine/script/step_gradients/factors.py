@@ -18,9 +18,9 @@ class Factors:
     Each step calls `write`, then `project` for each request of the daemon, and then `read`.
 
     Attributes:
-        vector: This peer's first factors, room for the second, and a 1. The daemon replaces them by both means and a 0, unless the peer is
-            alone.
-        scratch: The first mean from the daemon, and this peer's second factors.
+        vector: Shared memory with this peer's first factors, room for the second factors, and a flag that is 1. After an all-reduce,
+            the daemon stores the means of both factors here and clears the flag.
+        scratch: Shared memory for `project`: the mean of the first factors, followed by this peer's second factors.
     """
 
     def __init__(self, shapes: Shapes, num_exact: int, ratio: float, adder: Reducer) -> None:
@@ -51,7 +51,7 @@ class Factors:
         self._download(self._codec.write_second, self.scratch[self._second])
 
     def read(self) -> None:
-        """Replace the arguments of `write` by their means, if there are any."""
+        """Decompress the all-reduced factors into the tensors passed to `write`. Leave them local if no all-reduce took place."""
         first, second, device = self.vector[self._first], self.vector[self._second], self._tensors[0].device
         if self.vector[-1] or self._projected is None or not self._projected.equal(first):
             self._codec.unload()

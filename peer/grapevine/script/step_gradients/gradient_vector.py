@@ -63,7 +63,7 @@ class GradientVector:
         text = f"{[[*shape] for shape in self.shapes]} {buffers.size}"
         self.kind = hashlib.sha256(text.encode()).hexdigest()[:16]
         self._num_references: int | None = (
-            None  # of the memory, without those by gradients; unknown until the first all-reduce
+            None  # references to the storage, excluding `.grad` views; unknown until the first all-reduce
         )
         self._num_shared = 0  # how many gradients were in the vector before the last all-reduce
         is_compressed = ratio and 4 * sum(self._sizes) > WHOLE_BYTES
@@ -77,11 +77,17 @@ class GradientVector:
         return [*map(id, parameters)] == self._ids and [parameter.shape for parameter in parameters] == self.shapes
 
     def write(self, scale: float, density: float, loss: float) -> tuple[int, bool]:
-        """Copy the gradients into the vector, multiplied by `scale`. Return one bit for each parameter that has a gradient, and whether
-        all gradients are finite.
+        """Copy the gradients, the buffers and the loss into the vector.
 
-        The peers weight their vectors by samples. So gradient and loss are multiplied by the density, and `read` divides them by the
-        mean density of all peers."""
+        Args:
+            scale: Multiplies the gradients.
+            density: The weight of each sample, such as its mean number of tokens. The all-reduce weights only by samples, so gradients
+                and loss are multiplied by the density here, and `read` divides them by its mean over all peers.
+            loss: This peer's estimate of the loss.
+
+        Returns:
+            A bit mask of the parameters that have a gradient, and whether all gradients are finite.
+        """
         present, pairs = self._prepare()
         copy_to_host([*pairs, *self.buffers.outgoing()])
         if not density:  # a mean of no tokens is NaN
@@ -186,15 +192,17 @@ class GradientVector:
         return present, pairs
 
     def _is_kept(self) -> bool:
-        """Return whether the script has kept old gradients, which are parts of this vector and must not change. Or it has moved the memory,
-        as `Module.share_memory` does."""
+        """Return whether the vector must be reallocated.
+
+        The script may still hold old gradients, which are views of it, or may have moved its storage with `Module.share_memory`.
+        """
         if self._num_references is None:
             return False
         is_moved = self.vector.data_ptr() != self._address
         return is_moved or self._count_references() != self._num_references + self._num_shared
 
     def _set_gradient(self, number: int, parameter: Tensor, part: Tensor) -> list[Pair]:
-        """Give a parameter its gradient. Return the copy that must fill it, if it is not a part of the vector.
+        """Set a parameter's `.grad`. Return the pending copy into it, unless it is a view of the vector.
 
         A new gradient has the strides of its parameter, because fused optimizers pair their elements by position in memory."""
         gradient, pairs = parameter.grad, []
@@ -215,7 +223,7 @@ class GradientVector:
 
 @contextmanager
 def one_thread(vector: Tensor) -> Iterator[None]:
-    """Process a large vector with one thread. Memory limits the speed, and waiting threads of torch use much processor time."""
+    """Use one thread for a large vector. The work is memory-bound, and torch's waiting threads waste CPU time."""
     threads = torch.get_num_threads() if vector.numel() > PARALLEL else 1
     if threads == 1:
         yield

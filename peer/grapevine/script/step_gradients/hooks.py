@@ -45,7 +45,7 @@ Closure = Callable[[], Any]
 IN_BACKWARD: Final = ("Lomo", "AdaLomo")
 
 
-#: After this many steps of a new optimizer, the memory of an old one is free.
+#: An optimizer that the script dropped is kept alive for this many more steps.
 RECENT_STEPS: Final = 4
 #: At most this many optimizers can all-reduce their gradients before the first of them steps.
 MAX_SUMMED: Final = 64
@@ -78,8 +78,10 @@ class _Trained:
         self.handles: list[RemovableHandle] = []
 
     def prepare_step(self, optimizer: Optimizer) -> None:
-        """Use the settings that came with the last all-reduce, until the step ends. If the step must be skipped, remove the gradients: all
-        optimizers leave parameters without a gradient unchanged. This is too late for GradScaler to notice, which needs gradients."""
+        """Apply the hyperparameters that came with the last all-reduce, or hide the gradients if the step must be skipped.
+
+        Optimizers leave parameters without a gradient unchanged. GradScaler needs the gradients, but has already checked them by now.
+        """
         if self.is_skipped:
             self.hidden = [(each, each.grad) for each in _parameters(optimizer) if each.grad is not None]
             for parameter, _ in self.hidden:
@@ -213,10 +215,13 @@ class Gradients:
         self._find(optimizer)
 
     def state(self) -> TrainingState:
-        """Return everything that a peer needs to continue the training: parameters, buffers, the state and settings of all optimizers,
-        and the scales of GradScaler. Call this between two steps, for instance in `on_step`.
+        """Return the parameters, buffers, optimizer states, hyperparameters and GradScaler scales that a joining peer needs.
 
-        The tensors are those of the script, so the next step changes them. Raises StateError."""
+        Call this between two steps, for instance in `on_step`. The tensors are not copied, so the next step changes them.
+
+        Raises:
+            StateError: If the state can't be transferred.
+        """
         state = read_state(self.optimizers, list(self._scalers), self._buffers, is_whole=self.is_whole_process)
         return {**state, "is_trained": self._are_trained()}
 
@@ -236,11 +241,11 @@ class Gradients:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether the current step is one of such an optimizer."""
+        """Whether the current optimizer must step with local gradients under gossip."""
         return isinstance(self.summing, LBFGS)
 
     def moments(self) -> TrainingState:
-        """Return the part of the state that follows from the gradients alone. Raises StateError."""
+        """Return the per-parameter state of all optimizers, such as Adam's moments. Raises StateError."""
         return {str(self._trained[each].number): read_optimizer(each)["states"] for each in self.optimizers}
 
     def restore_moments(self, moments: TrainingState) -> None:
@@ -252,7 +257,7 @@ class Gradients:
         """Load the state of another peer into the objects of the script. Raises StateError if the models or optimizers differ.
 
         Args:
-            skips: Whether it contains the current step.
+            skips: Whether the state already includes the current step, which the optimizers then skip.
         """
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)
         if not skips:
@@ -403,7 +408,7 @@ class Gradients:
             is_needed: All-reduce even if nothing changed.
         """
         is_by_backward, vector = trained.num_seen != self._changes.num, trained.vector
-        # A step alone uses no vector, so it needs no search for parameters that have changed.
+        # A step without other peers does not use the vector, so skip the check for changed parameters.
         if vector is None or not (is_step and is_by_backward and self.losses.is_idle):
             if self.refusal is not None or not (parameters := _trainable(optimizer)):
                 return loss

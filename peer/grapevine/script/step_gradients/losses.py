@@ -170,7 +170,7 @@ class Losses:
         return optimizer in self._times_batch_size
 
     def _count(self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool) -> float | None:
-        """Return over how many values a loss is a mean. Return None if it is a sum."""
+        """Return the number of values that a loss averages, or None if it is a sum."""
         counts, num_totals, num_over_samples = [], 0, 0
         for position, unread in enumerate(terms):
             term = unread._replace(factor=float(abs(unread.factor)), divisor=float(abs(unread.divisor)))
@@ -190,7 +190,7 @@ class Losses:
         return counts[0] if counts and math.isclose(min(counts), max(counts), rel_tol=1e-4) else samples
 
     def _compare_shapes(self, samples: float, *, is_divided: bool) -> None:
-        """Warn if a tensor in the loss has a row and a column for each sample."""
+        """Warn if the loss uses a [batch, batch] tensor, as contrastive losses do. Sharding changes such a loss."""
         shapes, self._shapes = self._shapes, []
         if samples in self._sizes or len(self._sizes) >= (2 * MAX_SIZES if is_divided else MAX_SIZES):
             return
@@ -224,7 +224,7 @@ class Losses:
         def new(tensors: Any, *args: Any, **options: Any) -> None:
             scaled, loss = self._scaled
             loss, self._scaled = loss if tensors is scaled else tensors, (None, None)
-            if backward_pass_id() < 0:  # otherwise a checkpoint repeats a part of the forward pass
+            if backward_pass_id() < 0:  # otherwise this is a nested backward pass of activation checkpointing
                 self._observe(loss)
             run(tensors, *args, **options)
 
@@ -253,7 +253,7 @@ class Losses:
 
 
 def terms_of(loss: Tensor) -> list[Term]:
-    """Return the terms of a loss, according to the operations that have computed it."""
+    """Split a loss into its additive terms by walking its autograd graph."""
     found = []
     nodes: list[tuple[Any, Term]] = [(loss.grad_fn, Term())]
     for node, term in nodes:  # this list grows

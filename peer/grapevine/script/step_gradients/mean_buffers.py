@@ -61,13 +61,13 @@ class MeanBuffers:
         return self._constant != [each for each in self._large if each not in self._changing]
 
     def keep(self) -> None:
-        """Record the current buffers, which are those of all peers."""
+        """Record the current buffers as the values that all peers share, for `reset`."""
         copy_to_host(self.outgoing())
         self._common = self._own[: self._num_values].clone()
         self._kept_checksums: Tensor = self._checksums.clone()
 
     def reset(self) -> None:
-        """Return to the buffers that all peers had last. A forward pass has changed them since then, but its step does not count."""
+        """Restore the last shared values, to undo the forward pass of a skipped step."""
         copy_from_host(self._pairs(self._common))
 
     def outgoing(self) -> list[Pair]:
@@ -79,7 +79,7 @@ class MeanBuffers:
         return pairs
 
     def write(self, part: Tensor) -> None:
-        """Write this peer's values into the part [size] of a vector."""
+        """Write this peer's buffers and checksum marks into `part` [size], a slice of the all-reduce vector."""
         if self._constant:
             folded = self._checksums ^ (self._checksums >> NUM_BITS)
             bits = (folded[:, None] >> torch.arange(NUM_BITS, device="cpu")) & 1
@@ -89,7 +89,7 @@ class MeanBuffers:
         torch.nan_to_num(self._own, 0.0, 0.0, 0.0, out=part)
 
     def take_mean(self, part: Tensor) -> list[Pair]:
-        """Return the copies from the host that load the mean [size], except where it differs from the own value only by rounding."""
+        """Return the copies that load the all-reduced `part` [size] into the buffers. Values that differ only by rounding are kept."""
         own, mean = self._own[: self._num_values], part[: self._num_values]
         if self._constant:
             self._changing.update(compress(self._constant, self._marks(part).all(1).any(1).tolist()))

@@ -122,7 +122,7 @@ class SiteGradients(Gradients):
         return None
 
     def _intercept(self, rule: Method, optimizer: Any, closure: Closure | None = None, **options: Any) -> Any:
-        """Run in place of an update rule."""
+        """Replace a call of an update rule: exchange the gradients first, or run it locally while the optimizer is being checked."""
         if self.is_opaque or self._is_in_rule:
             return rule(optimizer, **options) if closure is None else rule(optimizer, closure, **options)
         with torch.enable_grad():
@@ -161,7 +161,7 @@ class SiteGradients(Gradients):
         elif probe is not None and probe.has_moved:
             self._checked.update([optimizer, *probe.optimizers])
             probe.redo(self._step_with)
-        elif probe is not None:  # a learning rate of 0 also hides noise, so the gradients must stay
+        elif probe is not None:  # a learning rate of 0 also hides noise, so the gradients must not be sent
             probe.redo(lambda inner, _: self._step_with(inner, {}))
         self._finish_step()
 

@@ -28,10 +28,10 @@ class _Update(NamedTuple):
 
 
 class StepProbe:
-    """Watches the weights of some optimizers from the beginning of a step.
+    """Detects weight changes outside the update rules during one step, and records the updates so that they can be redone.
 
     Attributes:
-        has_moved: Whether an update rule changed them.
+        has_moved: Whether an update rule changed the weights.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
@@ -43,7 +43,7 @@ class StepProbe:
 
     @property
     def optimizers(self) -> list[Optimizer]:
-        """Those whose update rules have run."""
+        """The optimizers whose update rules ran."""
         return [update.optimizer for update in self._updates]
 
     def has_other_changes(self) -> bool:
