@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.messages import DaemonReply, LogEntry, Position
+from grapevine.script.shared_calls.calls.module_call import ModuleCall
 from grapevine.script.shared_calls.profile.bypass import BypassPolicy
 from grapevine.script.shared_calls.profile.step_timer import StepTiming
 from tests.script.shared_calls.imagined import imagined
@@ -100,6 +101,19 @@ def test_layers_that_are_called_one_after_another_are_one_step() -> None:
         for step in range(1, 4):
             for layer in layers:
                 layer(torch.randn(2, 4))
+            assert communicator.profiler.steps == step
+
+
+@pytest.mark.parametrize("intercepts_submodules", [True, False])
+def test_nested_calls_do_not_change_the_step_count(
+    intercepts_submodules: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ModuleCall, "can_shard_submodules", intercepts_submodules)
+    with imagined() as communicator:
+        model = nn.Sequential(nn.Linear(4, 4))
+        for step in range(1, 4):
+            model(torch.randn(1, 4))
+            model[0](torch.randn(1, 4))
             assert communicator.profiler.steps == step
 
 

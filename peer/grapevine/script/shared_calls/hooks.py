@@ -113,6 +113,8 @@ class TorchHooks:
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
         # Without an optimizer: whether `backward` ran since the last step. None if it never ran.
         self._has_pass: bool | None = None
+        # Until `backward` runs: the step's outermost forward passes. Peers can differ in which nested ones they intercept.
+        self._called_in_step = weakref.WeakSet[CallSignature]()
         self._num_passes = 0  # since the last optimizer step
         # The device timer and the host time in seconds of the last replicated backward pass.
         self._last_pass: tuple[Stopwatch, float] | None = None
@@ -361,8 +363,10 @@ class TorchHooks:
         """
         profiler = self.parts[0].profiler
         if self._has_pass is None:
-            is_repeated = signature.costs.num_calls > 1 and signature.last_step == profiler.steps
-            begins_step = is_repeated or not profiler.steps
+            begins_step = signature in self._called_in_step or not profiler.steps
+            if begins_step:
+                self._called_in_step.clear()
+            self._called_in_step.add(signature)
         else:
             begins_step = self._has_pass
             self._has_pass = False
