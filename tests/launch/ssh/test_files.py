@@ -173,6 +173,16 @@ async def test_a_second_host_does_not_replace_files_with_similar_names(rig: Rig)
     assert [name for name in unsaved + others if (rig.here / name).read_text() == "second"] == unsaved
 
 
+async def test_an_unsaved_file_comes_from_the_first_host_that_saved_it(rig: Rig) -> None:
+    notice = "still the older file: best.pt; copy these files from another peer"
+    write(rig.there, "best.pt", text="old")
+    await rig.bring(unsaved=notice)
+    for text, unsaved in (("also old", notice), ("current", ""), ("ended early", "")):
+        write(rig.there, "best.pt", text=text)
+        await rig.bring(lacking=notice, unsaved=unsaved)
+    assert (rig.here / "best.pt").read_text() == "current"
+
+
 async def test_a_second_host_adds_only_what_the_first_has_unsaved(rig: Rig) -> None:
     write(rig.there, "log.csv", "best.pt", text="first")
     await rig.bring()

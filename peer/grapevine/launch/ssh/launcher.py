@@ -135,7 +135,9 @@ class Launcher:
     async def _bring(self, attempt: Attempt, *, is_final: bool = True, lacking: str | None = None) -> None:
         if not attempt.ready.is_shared:
             self._results.known = self._job.copy.stamps | self._results.known
-            await self._results.bring(attempt.connection, attempt.seen, is_final=is_final, lacking=lacking)
+            await self._results.bring(
+                attempt.connection, attempt.seen, is_final=is_final, lacking=lacking, unsaved=attempt.unsaved
+            )
 
     async def _bring_all(self) -> bool:
         """Fetch the files from the host with the most complete results. Return False if no host delivered them."""

@@ -50,16 +50,19 @@ class Results:
         self.known: dict[Path, list[int]] = {}
         self._folders, self._checkpoints, self._notify = folders, checkpoints, notify
         self._brought: set[str] = set()
+        self._replaced: set[str] = set()  # current files from other hosts than the chosen one
         self._links: set[Path] = set()  # those from hosts
         self._has_outside = False
 
     async def bring(
-        self, connection: Connection, seen: HostFiles, *, is_final: bool, lacking: str | None = None
+        self, connection: Connection, seen: HostFiles, *, is_final: bool, lacking: str | None = None, unsaved: str = ""
     ) -> None:
         """Fetch the new files of a host, and delete those that its script has deleted again. Raise OSError, Lost or Unusable.
 
         Args:
-            lacking: If set, fetch only files that no host has delivered, and those that this warning text mentions.
+            lacking: If set, fetch only files that no host has delivered, and those that this warning text lists.
+                The first host that replaces such a file wins.
+            unsaved: With `lacking`, this host's own warnings. The files that they list are outdated there too, and replace nothing.
         """
         listed = (await connection.ask(Listing({}), Listing)).stamps
         listed = {name: now for name, now in listed.items() if name.startswith("/")}
@@ -68,10 +71,13 @@ class Results:
             for name, now in listed.items()
             if now != seen.fetched.get(name)
             and (is_final or now[0] <= SMALL_BYTES or now == seen.listed.get(name))
-            and (lacking is None or name not in self._brought or _is_listed(self._relative(name), lacking))
+            and (lacking is None or name not in self._brought or self._should_replace(name, lacking, unsaved))
         }
         seen.listed = listed
-        seen.fetched |= {name: due[name] for name in await self._fetch(connection, sorted(due))}
+        arrived = await self._fetch(connection, sorted(due))
+        seen.fetched |= {name: due[name] for name in arrived}
+        if lacking is not None:
+            self._replaced.update(name for name in arrived if not _is_listed(self._relative(name), unsaved))
         for name in sorted(seen.fetched.keys() - listed.keys(), reverse=True):
             del seen.fetched[name]
             with suppress(OSError):
@@ -79,6 +85,11 @@ class Results:
                     self._path(name).rmdir()
                 elif stamp(path := self._path(name)) == self.known.get(path):
                     path.unlink()
+
+    def _should_replace(self, name: str, lacking: str, unsaved: str) -> bool:
+        """Return whether the local file is still outdated, and this host's version is not."""
+        relative = self._relative(name)
+        return name not in self._replaced and _is_listed(relative, lacking) and not _is_listed(relative, unsaved)
 
     async def newest_checkpoint(self, connection: Connection) -> str:
         """Return the name of a host's latest checkpoint, or "" if it has none or is lost. Later checkpoints sort higher."""
