@@ -15,13 +15,13 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, join, split
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, run_forward
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile.sharding_spec import ShardingSpec
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.recovery.fast_forward import FastForward
 from grapevine.script.shared_calls.recovery.state import TrainingObjects
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 
 #: All values are less than this prime, so that float32 holds their sums exactly.
 PRIME: Final = 1009

@@ -24,11 +24,11 @@ from grapevine.protocols.shared_calls.messages import (
     ShardSizes,
     join,
 )
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.reduction.group import HostGroup
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 with pytest.MonkeyPatch.context() as patch:

@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.reduction.compressing import MAX_AGE, GradientCompressor
 from grapevine.script.shared_calls.reduction.gradient_layout import GradientLayout
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from tests.script.shared_calls.imagined import imagined
 
 

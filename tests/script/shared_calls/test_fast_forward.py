@@ -16,10 +16,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.messages import LogEntry, Position, ShardingPlan
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.recovery import fast_forward, state
 from grapevine.script.shared_calls.reduction.group import HostGroup
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from grapevine.script.shared_calls.tensors.trees import flatten_tree
 from tests.script.shared_calls.imagined import Imagined
 

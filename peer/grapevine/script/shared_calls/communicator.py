@@ -49,13 +49,13 @@ from grapevine.protocols.shared_calls.messages import (
     join,
 )
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.all_reduce_request import RATIO_SEPARATOR, AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.drift import DriftDetector
 from grapevine.script.shared_calls.link import REPORT_SECONDS, DaemonLink
 from grapevine.script.shared_calls.mismatch import MismatchPolicy, verify_checkpoint
 from grapevine.script.shared_calls.positions import OUTPUTS_INDEX, PositionCounter
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.profiler import Profiler
-from grapevine.script.shared_calls.reduction.request import RATIO_SEPARATOR, AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice

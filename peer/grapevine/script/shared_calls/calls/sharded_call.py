@@ -20,12 +20,12 @@ from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import ShardSizes
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
 from grapevine.script.shared_calls.reduction.gradients import BackwardPass, PendingGradients, captured
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.graphs import backward
 from grapevine.script.shared_calls.tensors.rows import slice_samples

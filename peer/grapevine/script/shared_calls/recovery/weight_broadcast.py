@@ -16,10 +16,10 @@ from torch.optim import Optimizer
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS
 from grapevine.script.devices.transfers import overwrite
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.script.shared_calls.recovery.state import TrainingObjects
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import can_travel

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import FAILED, Role
 from grapevine.script.devices.staging import Staging
+from grapevine.script.shared_calls.all_reduce_request import StreamedAllReduce
 from grapevine.script.shared_calls.link import DaemonLink
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
 from grapevine.script.shared_calls.reduction.group import BaseGroup, GroupFailed
-from grapevine.script.shared_calls.reduction.request import StreamedAllReduce
 
 #: The target number of buckets. Their size is clamped to the range from MIN_BYTES to MAX_BYTES.
 NUM_BUCKETS: Final = 16

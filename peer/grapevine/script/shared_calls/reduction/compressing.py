@@ -24,9 +24,9 @@ from grapevine.options.request import COMPRESS_RATIO
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Position
 from grapevine.script.devices.transfers import upload
+from grapevine.script.shared_calls.all_reduce_request import RATIO_SEPARATOR, AllReduceRequest
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
-from grapevine.script.shared_calls.reduction.request import RATIO_SEPARATOR, AllReduceRequest
 from grapevine.script.shared_calls.tensors.call_context import Precision
 
 #: Error-feedback residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.

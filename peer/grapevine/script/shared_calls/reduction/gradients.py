@@ -23,6 +23,7 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.messages import GRADIENTS, STREAMED_BYTES, ShardSizes
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import upload
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.buckets import GradientBuckets
@@ -31,7 +32,6 @@ from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradie
 from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest
 from grapevine.script.shared_calls.reduction.streaming import GradientStreamer
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.system.torch_internals import storage_id, storage_use_count

@@ -14,12 +14,12 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import GroupPlan, Role
 from grapevine.script.devices.staging import Staging
+from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.reduction.buckets import MAX_BYTES, GradientBuckets
 from grapevine.script.shared_calls.reduction.gradient_layout import GradientLayout, Gradients
 from grapevine.script.shared_calls.reduction.group import START_SECONDS, HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
-from grapevine.script.shared_calls.reduction.request import AllReduceRequest, StreamedAllReduce
 from grapevine.training.devices import has_streams
 
 #: The process group's timeout is GROUP_SECONDS plus GROUP_FACTOR times the duration of the backward passes.
