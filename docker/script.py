@@ -63,8 +63,8 @@ def script_words(text: str) -> list[str]:
     if not words:
         raise join.CannotJoin(join.CONFIG, "SCRIPT is not set; write SCRIPT=train.py docker compose up")
     if words[0].endswith(".py") and not Path(words[0]).exists():
-        cure = "the containers mount only the current folder, or SCRIPT_FOLDER; use a path relative to it"
-        raise join.CannotJoin(join.CONFIG, f"SCRIPT: there is no script {words[0]}; {cure}")
+        fix = "the containers mount only the current folder, or SCRIPT_FOLDER; use a path relative to it"
+        raise join.CannotJoin(join.CONFIG, f"SCRIPT: there is no script {words[0]}; {fix}")
     return words
 
 

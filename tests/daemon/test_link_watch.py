@@ -11,14 +11,14 @@ from rich.console import Console
 
 from grapevine.cli.status import tables
 from grapevine.cli.top import _about_links
-from grapevine.daemon.link_watch import CURE
+from grapevine.daemon.link_watch import FIX
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_cluster_monitor import page_of, running
 from tests.daemon.test_metrics import scrape
 from tests.transport.faulty import FaultyWiring
 from tests.virtual.trainer import in_virtual_time
 
-WARNING = f"grapevine: warning: missing link between peers 1 and 2. {CURE}\n"
+WARNING = f"grapevine: warning: missing link between peers 1 and 2. {FIX}\n"
 
 
 def three_peers(algorithm: str = "dpsgd") -> tuple[Rig, FaultyWiring]:

@@ -58,9 +58,9 @@ def test_a_fault_between_the_two_sums_leaves_equal_weights(machine: Start, fault
 
 
 @pytest.mark.parametrize(
-    ("ratio", "num_bytes", "cure"), [(0, 1 << 18, "--compress,"), (64, 1 << 14, "--compress-ratio")]
+    ("ratio", "num_bytes", "fix"), [(0, 1 << 18, "--compress,"), (64, 1 << 14, "--compress-ratio")]
 )
-def test_the_leader_learns_the_bytes_that_travel(ratio: float, num_bytes: int, cure: str) -> None:
+def test_the_leader_learns_the_bytes_that_travel(ratio: float, num_bytes: int, fix: str) -> None:
     daemon = Mock(allocate=torch.zeros, receive=lambda: None, num_others=0, must_export=False)
     (loop := SplitLoop(daemon, seed=0, ratio=ratio)).activate()
     try:
@@ -73,7 +73,7 @@ def test_the_leader_learns_the_bytes_that_travel(ratio: float, num_bytes: int, c
         loop.close()
     (ready,) = (call.args[0] for call in daemon.send.call_args_list if isinstance(call.args[0], Ready))
     assert ready.num_elements == pytest.approx(num_bytes, rel=0.01)
-    assert cure in daemon.cure
+    assert fix in daemon.fix
 
 
 def test_a_machine_without_the_option_is_refused(machine: Start) -> None:

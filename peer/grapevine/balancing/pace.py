@@ -58,7 +58,7 @@ class SpeedupMeter:
 
     Args:
         is_whole: Whether every peer computes full batches instead of shards.
-        cure: The fix to suggest if communication is the bottleneck.
+        fix: The fix to suggest if communication is the bottleneck.
         counts_samples: Whether additional peers add samples instead of shortening the steps.
 
     Attributes:
@@ -73,8 +73,8 @@ class SpeedupMeter:
         whole_seconds: This peer's measured compute times for full batches, scaled to the size of the first step.
     """
 
-    def __init__(self, *, is_whole: bool = False, cure: str = FIX_UNCOMPRESSED, counts_samples: bool = False) -> None:
-        self.cure = cure
+    def __init__(self, *, is_whole: bool = False, fix: str = FIX_UNCOMPRESSED, counts_samples: bool = False) -> None:
+        self.fix = fix
         self._counts_samples = counts_samples
         self.num_steps = 0
         self.num_gone = 0
@@ -251,7 +251,7 @@ class SpeedupMeter:
         if self.has_unequal_sites:
             return "slower", "the sites have different amounts of data, and the largest one sets the pace"
         if any(self._share.link_seconds):
-            return "gradients", slow_link_message(min(filter(None, self._share.link_seconds)), self.cure)
+            return "gradients", slow_link_message(min(filter(None, self._share.link_seconds)), self.fix)
         if self.is_unshardable:
             return "whole", "the batches can't be sharded, so every peer computes full batches"
         if self.num_gone:
@@ -270,7 +270,7 @@ class SpeedupMeter:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return (
                 "gradients",
-                f"exchanging {size} takes {waiting:.2f} s of each step; use {self.cure}",
+                f"exchanging {size} takes {waiting:.2f} s of each step; use {self.fix}",
             )
         if num_idle and computing > SHORT_SECONDS:
             return "late", f"only {self.num_making_steps} of the peers computed the last step"
@@ -302,6 +302,6 @@ def slow_link_fix(ratio: float) -> str:
     return FIX_COMPRESSED if ratio else FIX_UNCOMPRESSED
 
 
-def slow_link_message(link_seconds: float, cure: str) -> str:
+def slow_link_message(link_seconds: float, fix: str) -> str:
     """Return the message for a peer that is idle because its link needs `link_seconds` to transfer the gradients."""
-    return f"a link needs {link_seconds:.1f} s to transfer the gradients, which is longer than a step; use {cure}"
+    return f"a link needs {link_seconds:.1f} s to transfer the gradients, which is longer than a step; use {fix}"

@@ -24,7 +24,7 @@ SILENT_AFTER: Final = 3.0
 LIVE_FOR: Final = 7.0
 #: The link to a live peer is missing if it has been down or silent for this long. A forwarded link can take 8 s to come up.
 MISSING_AFTER: Final = 10.0
-CURE: Final = (
+FIX: Final = (
     "Training may slow down or stall. Check the firewalls: all peers must be able to connect to one common peer"
 )
 
@@ -136,4 +136,4 @@ class LinkWatch:
         if self._prints and self._printing[0] is self:
             for route in ROUTES:
                 if sentence := describe(changed, route):
-                    print_notice(f"warning: {sentence}. {CURE}" if route == "missing" else sentence)
+                    print_notice(f"warning: {sentence}. {FIX}" if route == "missing" else sentence)

@@ -86,7 +86,7 @@ class DaemonConnection:
         self.on_lost: Callable[[str], object] = lambda reason: None
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda message: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
-        self.cure = FIX_UNCOMPRESSED  # the fix to suggest for a slow link
+        self.fix = FIX_UNCOMPRESSED  # the fix to suggest for a slow link
         self._has_rested = self._has_rounded = False
         self._is_far_behind = False  # this peer is idle because of a slow link, and has received no state since
         self._joined: Joined | ClusterError | None = None
@@ -256,7 +256,7 @@ class DaemonConnection:
         self._is_far_behind = link_seconds > 0
         if not self._has_rested:
             self._has_rested = True
-            reason = slow_link_message(link_seconds, self.cure) if link_seconds else "the steps are faster without it"
+            reason = slow_link_message(link_seconds, self.fix) if link_seconds else "the steps are faster without it"
             print_notice(f"this peer is idle and receives the model later, because {reason}")
 
 

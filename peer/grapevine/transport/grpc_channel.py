@@ -141,8 +141,8 @@ def listen_error(address: str) -> OSError:
         return OSError(errno.EADDRNOTAVAIL, f"there is no host {host}")
     except OSError as error:
         if error.errno == errno.EADDRNOTAVAIL:
-            cure = "if a router or a container forwards connections to it, add --listen 0.0.0.0:PORT"
-            return OSError(error.errno, f"this host does not have the address {host}; {cure}")
+            fix = "if a router or a container forwards connections to it, add --listen 0.0.0.0:PORT"
+            return OSError(error.errno, f"this host does not have the address {host}; {fix}")
         if error.errno != errno.EADDRINUSE:
             return OSError(error.errno, f"{address}: {error.strerror}")
     return OSError(errno.EADDRINUSE, f"another process uses {address}")

@@ -72,7 +72,7 @@ class StepDriver:
         project: Project | None = None,
     ) -> None:
         self.steps = steps
-        self.pace = SpeedupMeter(cure=slow_link_fix(steps.ratio))
+        self.pace = SpeedupMeter(fix=slow_link_fix(steps.ratio))
         self.small_bytes = SMALL_BYTES
         self.has_quantized = False  # whether any vector was quantized to int8
         self._asked: tuple[float, Gradient, int] | None = None  # (time, gradient, steps run alone before it)

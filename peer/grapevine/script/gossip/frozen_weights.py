@@ -38,10 +38,10 @@ from grapevine.system.torch_internals import (
 
 #: All private buffers share one 16-bit checksum. A longer one would let another site recover a single value by brute force.
 SHORT: Final = 0xFFFF
-CURE: Final = "call torch.manual_seed directly before the script creates its models, and load the same files"
+FIX: Final = "call torch.manual_seed directly before the script creates its models, and load the same files"
 COPIED: Final = (
     "frozen weights such as {} differed from those on peer {}, so this peer copied them. If the script already used "
-    "them, for instance to precompute features, " + CURE
+    "them, for instance to precompute features, " + FIX
 )
 
 
@@ -127,7 +127,7 @@ class FrozenWeights:
         for name, tensor, value in zip(names, tensors, values, strict=True):
             if tensor is None or not _can_replace(value, tensor):
                 problem = f"the frozen weight {name} differs from that on peer {message.peer}, and can't be copied"
-                raise ClusterError(f"{problem}; {CURE}", ExitCode.REFUSED)
+                raise ClusterError(f"{problem}; {FIX}", ExitCode.REFUSED)
             overwrite(tensor, value)
         if not self._has_warned:
             self._has_warned = True

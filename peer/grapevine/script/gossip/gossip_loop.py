@@ -328,7 +328,7 @@ class GossipLoop:
         request, optimizers = self._request, self.gradients.optimizers
         exchanges = exchanges_gradients(request, optimizers, self.gradients.find_opaque())
         if exchanges and not (request.sums_gradients or request.has_own_data):
-            self._times.pace.cure = GRADIENT_MIXING_FIX
+            self._times.pace.fix = GRADIENT_MIXING_FIX
         earlier = self._script.model.parameters if self._script else ()
         with ExitStack() as files:
             try:

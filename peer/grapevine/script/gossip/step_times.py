@@ -16,7 +16,7 @@ from grapevine.system.own_process import print_notice
 
 #: The interval at which the speedup is recomputed, in seconds.
 GAIN_SECONDS: Final = 1.0
-CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
+FIX: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 
 
 @dataclass(slots=True)
@@ -44,8 +44,8 @@ class StepTimes:
 
     def __init__(self, request: ClusterRequest, batches: Batches) -> None:
         self._has_own_batches = request.whole_batches or request.has_own_data
-        cure = slow_link_fix(request.compress_ratio) if request.sums_gradients else CURE
-        self.pace = SpeedupMeter(cure=cure, counts_samples=self._has_own_batches)
+        fix = slow_link_fix(request.compress_ratio) if request.sums_gradients else FIX
+        self.pace = SpeedupMeter(fix=fix, counts_samples=self._has_own_batches)
         self.loss: float | None = None
         self._batches, self._new, self._gain = batches, _Unreported(), SpeedupReport()
         self._stepped_at = self._gain_at = 0.0

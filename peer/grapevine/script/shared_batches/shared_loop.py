@@ -82,8 +82,8 @@ class SplitLoop:
             ratio: The compression ratio of `--compress`, or 0.
         """
         self._ratio = ratio
-        daemon.cure = slow_link_fix(ratio)
-        self.pace = pace = SpeedupMeter(is_whole=whole_batches, cure=daemon.cure)
+        daemon.fix = slow_link_fix(ratio)
+        self.pace = pace = SpeedupMeter(is_whole=whole_batches, fix=daemon.fix)
         self._pid = os.getpid()
         self._patches = ExitStack()
         self.on_first_step: Callable[[], object] = lambda: None

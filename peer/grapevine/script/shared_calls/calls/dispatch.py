@@ -272,7 +272,12 @@ def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Repl
     """
     communicator = call.communicator
     signature = call.signature
-    if signature.sharding_spec is None or signature.sharding_spec.obstacle or signature.is_whole or not call.is_pure:
+    if (
+        signature.sharding_spec is None
+        or signature.sharding_spec.obstacle
+        or signature.must_replicate
+        or not call.is_pure
+    ):
         return None
     division = shard_sizes_for(team, call.rows, communicator.profiler.min_rows(signature))
     if len(division) < 2 or not call.prepare():

@@ -152,7 +152,7 @@ class ModuleCall(ShardableCall):
         signature = self.signature
         if self.is_far_behind and signature.sharding_spec is not None and signature.sharding_spec.structure is not None:
             return False
-        return signature.costs.num_calls >= signature.due and not signature.is_whole
+        return signature.costs.num_calls >= signature.due and not signature.must_replicate
 
     def run_due_check(self, scheduler: CheckScheduler) -> None:
         """Run the check that `is_check_due` asks for, or postpone it on all peers."""

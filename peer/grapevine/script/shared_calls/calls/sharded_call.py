@@ -196,7 +196,7 @@ class ShardedCall:
             _is_plain_backward() and not (value.retains_grad or has_hooks((), [value]))
         ):
             return None
-        self.signature.is_whole = True
+        self.signature.must_replicate = True
         if not self.communicator.is_up_to_date:
             return 0 * value
         with self.communicator.inside("shards again"):
@@ -231,11 +231,11 @@ class ShardedCall:
         trained = self.shards.trained
         is_ordinary = _is_plain_backward()
         if not is_ordinary:
-            self.signature.is_whole = True
+            self.signature.must_replicate = True
         if not grad_outputs:
             return [None] * (len(inputs) + len(trained))
         # The script can register hooks after the forward pass.
-        if self.signature.is_whole or not self.sources or (communicator.is_up_to_date and has_hooks((), trained)):
+        if self.signature.must_replicate or not self.sources or (communicator.is_up_to_date and has_hooks((), trained)):
             if communicator.is_up_to_date:
                 with communicator.inside("shards again"):
                     self._recompute_all_shards(inputs, current_pass)

@@ -159,7 +159,7 @@ class BottleneckAnalysis(NamedTuple):
             round_trip=1000 * self.round_trip,
             min_rows=self.min_batch_norm,
             obstacle="the script differentiates it with torch.autograd.grad"
-            if signature.is_whole
+            if signature.must_replicate
             else signature.sharding_spec and signature.sharding_spec.obstacle,
         )
 
@@ -187,7 +187,7 @@ class BottleneckAnalysis(NamedTuple):
             return "trials"
         if signature.sharding_spec is None or signature.is_unchecked:
             return "trials"
-        if signature.sharding_spec.obstacle or signature.is_whole:
+        if signature.sharding_spec.obstacle or signature.must_replicate:
             return "rows" if signature.sharding_spec.obstacle == ONE_SAMPLE else "whole"
         is_first = signature.costs.num_calls - signature.costs.num_shared <= FIRST_CALLS
         awaits_check = signature.recheck_policy.is_urgent

@@ -310,7 +310,8 @@ class Profiler:
         shardable = [
             signature
             for signature in self.signatures
-            if signature.sharding_spec is not None and not (signature.sharding_spec.obstacle or signature.is_whole)
+            if signature.sharding_spec is not None
+            and not (signature.sharding_spec.obstacle or signature.must_replicate)
         ]
         shardable.sort(key=lambda signature: -signature.replicated_seconds - signature.costs.forward)
         costs = {

@@ -192,7 +192,7 @@ class CallSignature:
         recheck_policy: Schedules additional checks while it is sharded.
         first_unchecked_step: The step of the first sharded forward pass since the last check.
         uses_rng: Whether it uses random numbers. The first check that finds the output structure sets this, so all peers agree on it.
-        is_whole: Whether it must be replicated because its backward pass needs all samples on every peer.
+        must_replicate: Whether it must be replicated because its backward pass needs all samples on every peer.
         replicated_seconds: The total time of its replicated passes.
     """
 
@@ -211,7 +211,7 @@ class CallSignature:
         self._retry_delay = 1  # forward passes between the next failed check and its retry
         self.inventory: ReusableInventory | None = None  # cached during a fast-forward
         self.was_checked_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
-        self.is_whole = False
+        self.must_replicate = False
         self.replicated_seconds = 0.0
         self.outer: CallSignature | None = None  # the outermost enclosing module that can't be sharded
         self.is_in_step = False  # whether it trains or occurs in most steps, unlike an occasional evaluation
