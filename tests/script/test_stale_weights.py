@@ -124,13 +124,16 @@ def test_a_file_is_right_or_absent(way: str, script: Script, capsys: pytest.Capt
     assert "and so still the older file: older;" in older
 
 
-def test_every_outdated_file_is_named(script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_outdated_file_is_named_relative_to_the_start_folder(
+    script: Script, capsys: pytest.CaptureFixture[str]
+) -> None:
     names = [f"shard-{number}.pt" for number in range(9)]
     for name in names:
         torch.save(OLDER, name)
     script.start_fast_forward()
     for name in names:
         torch.save(WRONG, name)
+    os.chdir("..")
     script.close()
     assert f"still the older file: {', '.join(names)};" in capsys.readouterr().err
 

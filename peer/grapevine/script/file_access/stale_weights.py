@@ -72,6 +72,7 @@ class StaleWeightGuard(OwnFiles):
         self._kept: set[Path] = set()  # what the script believes it has deleted or moved, but `expect` keeps
         self._began_at = time.time()  # of the training, also across checkpoints
         self._home = _home()
+        self._start_folder = Path.cwd()  # the script may change its working directory
         self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of stale weights in memory
         self._suspects: set[Path] = set()  # the files into which the script may have copied such a buffer
 
@@ -165,7 +166,9 @@ class StaleWeightGuard(OwnFiles):
 
     def _report(self) -> None:
         for state, exists in (("absent", False), ("still the older file", True)):
-            if names := [os.path.relpath(path) for path in self._written if path.exists() == exists]:
+            if names := [
+                os.path.relpath(path, self._start_folder) for path in self._written if path.exists() == exists
+            ]:
                 # An outdated file looks like a result, so all of them are named. `--hosts` replaces the named ones.
                 limit = len(names) if exists else MAX_NAMED
                 more = f" and {len(names) - limit} more" if len(names) > limit else ""
