@@ -51,6 +51,12 @@ def overlap(machines: int) -> Rows:
 def against_ddp(case: str, run: Run) -> Rows:
     ddp, found = measure(replace(run, method="ddp, slow links" if run.has_slow_links else "ddp")), measure(run)
     yield case, milliseconds(found), f"DDP {milliseconds(ddp)}", ddp["step"] / found["step"]
+    yield (
+        "the same, whole command",
+        f"{found['whole']:.0f} s",
+        f"DDP {ddp['whole']:.0f} s",
+        ddp["whole"] / found["whole"],
+    )
 
 
 def on_cpu(millions: int) -> Rows:
