@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import runpy
 import socket
+import sys
 from pathlib import Path
 
 import pytest
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from grapevine.cli.places import passed_on
 from grapevine.launch.sessions.loop_daemon import request_of_join
 from grapevine.options.scripts import read_options
+from grapevine.script.group_of_one import group_of_one
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from tests.ports import free_address
 from tests.script.group_of_one import torchrun_agent
 from tests.script.machines import Start
 from tests.script.shared_calls.imagined import SCRIPTS
+from tests.script.shared_calls.test_trial import Model, check
 from tests.script.test_scripts import RUN, Results, assert_same, results
 
 SCRIPT = str(SCRIPTS / "for_torchrun.py")
@@ -116,6 +121,19 @@ class TestProcesses:
     def test_without_the_option_a_line_names_it(self, machine: Start) -> None:
         assert machine(*TWO, SCRIPT, "plain").finish(1).count(TORCHRUN_HINT) == 1
         assert "grapevine run --torchrun SCRIPT" in machine(*TWO, "torchrun", SCRIPT).finish(ExitCode.CONFIG)
+
+
+@pytest.mark.parametrize("option", ["find_unused_parameters", "static_graph", "gradient_as_bucket_view"])
+def test_a_model_inside_ddp_is_shardable(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # torch replaces it
+    with group_of_one():
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+        try:
+            ddp = DistributedDataParallel(Model(lambda _, z, y: z), **{option: True})  # type: ignore[arg-type]
+            assert check(ddp.module).obstacle == ""
+        finally:
+            dist.destroy_process_group()
 
 
 @pytest.mark.parametrize(

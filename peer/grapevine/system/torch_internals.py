@@ -153,6 +153,8 @@ ITEM_OPERATOR: Final = _member("torch:ops.aten._local_scalar_dense")
 
 #: Returns -1 outside a backward pass.
 backward_pass_id: Final[Callable[[], int]] = _find("torch:_C._current_graph_task_id")
+#: Returns the node that the backward pass is running, or None.
+running_node: Final[Callable[[], Any]] = _find("torch:_C._current_autograd_node")
 backward_keeps_graph: Final[Callable[[], bool]] = _find("torch:_C._autograd._get_current_graph_task_keep_graph")
 #: Returns False inside `autograd.grad`, and inside `backward` with `inputs`.
 backward_reaches_all_leaves: Final[Callable[[], bool]] = _find("torch:autograd._is_checkpoint_valid")
@@ -175,6 +177,7 @@ saved_tensors_hooks: Final[Callable[[bool], object]] = _find_or(
 RUN_BACKWARD: Final = _member("torch.autograd:_engine_run_backward")
 next_node_number: Final[Callable[[], int]] = _find("torch:_C._autograd._get_sequence_nr")
 _NODES: Final = "torch:_C._functions"
+AccumulateGrad: Final[type] = _find(f"{_NODES}.AccumulateGrad")
 node_number: Final[Callable[[Any], int]] = methodcaller(_member(f"{_NODES}.MulBackward0._sequence_nr"))
 input_metadata: Final[Callable[[Any], Any]] = attrgetter(_member(f"{_NODES}.MulBackward0._input_metadata"))
 SAVED_SELF: Final = _member(f"{_NODES}.MulBackward0._saved_self")

@@ -19,6 +19,7 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
     HOOKS,
     MIXES_SAMPLES,
     ONE_SAMPLE,
+    READS_VALUES,
     ShardingSpec,
 )
 from grapevine.script.shared_calls.tensors.trees import flatten_tree
@@ -75,7 +76,7 @@ def test_it_finds_how_each_result_is_joined() -> None:
         (lambda _, z, y: z + torch.rand((), generator=torch.Generator()), HAS_SIDE_EFFECTS),
         (lambda _, z, y: z + torch.rand((), generator=torch.default_generator), ""),
         (lambda _, z, y: 0 * z, CONSTANT_OUTPUTS),
-        (lambda _, z, y: z * z.sum().item(), HAS_SIDE_EFFECTS),
+        (lambda _, z, y: z * z.sum().item(), READS_VALUES),
         (lambda _, z, y: z * random.random(), HAS_SIDE_EFFECTS),
     ],
 )

@@ -19,7 +19,13 @@ from torch.overrides import TorchFunctionMode
 
 from grapevine.script.shared_calls.checks.fixed_random import UNIFORM, replace_draw
 from grapevine.script.shared_calls.checks.rounding import jitter, roundoff_of
-from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, HOOKS, MIXES_SAMPLES, NotShardable
+from grapevine.script.shared_calls.profile.sharding_spec import (
+    HAS_SIDE_EFFECTS,
+    HOOKS,
+    MIXES_SAMPLES,
+    READS_VALUES,
+    NotShardable,
+)
 from grapevine.system import torch_internals as internals
 
 #: The seed of the default generators during a check. A generator with another seed belongs to the script.
@@ -163,7 +169,7 @@ class OperatorTracer(internals.TorchDispatchMode):
     def before_read(self, tensor: Tensor) -> None:
         """Abort the run if it reads a sample-dependent float, as with `.item()`. The model may log that value, which can't be undone."""
         if tensor.is_floating_point() and _memory(tensor) in self._sample_dependent:
-            self.stop(HAS_SIDE_EFFECTS)
+            self.stop(READS_VALUES)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         with internals.as_plain_tensors():  # a subclass has already seen the function that calls this operator
@@ -213,6 +219,8 @@ class OperatorTracer(internals.TorchDispatchMode):
         named = info.defaults | dict(zip(info.arguments, args, strict=False)) | options
         if name == internals.ITEM_OPERATOR:
             self.before_read(args[0])
+        if name == "fill" and _is_ddp_usage_flag(args[0]):
+            return args[0]
         self.before_write(*map(named.get, info.written))
         if named.get("training") or named.get("use_input_stats"):  # their schemas hide this write
             self.before_write(named.get("running_mean"), named.get("running_var"))
@@ -301,6 +309,15 @@ class _FunctionTracer(TorchFunctionMode):
         scale = (norm.square() * (len(x) / x.numel()) + 1).rsqrt()
         x = x * (scale if weight is None else scale * weight.view(-1, *ones)).to(x.dtype)
         return x if bias is None else x.add_(bias.view(-1, *ones))
+
+
+def _is_ddp_usage_flag(tensor: Tensor) -> bool:
+    """Return whether DDP is marking a parameter as used, for `find_unused_parameters` or `static_graph`.
+
+    Its reducer does that in a C++ hook on the gradient accumulator, even while it is disabled (script/group_of_one.py).
+    """
+    is_flag = tensor.dtype == torch.int32 and not tensor.dim() and internals.is_view(tensor)
+    return is_flag and isinstance(internals.running_node(), internals.AccumulateGrad)
 
 
 def _is_alias(a: Tensor, b: Tensor | None) -> bool:

@@ -13,6 +13,7 @@ from grapevine.script.shared_calls.profile.counts import CountingRules
 from grapevine.script.shared_calls.tensors.trees import OutputStructure
 
 HAS_SIDE_EFFECTS: Final = "its forward pass has side effects"
+READS_VALUES: Final = "its forward pass reads tensor values, as with `.item()` or `print`"
 HOOKS: Final = "it has hooks"
 ARGUMENTS: Final = "its arguments have no common batch dimension"
 RESULTS: Final = "its outputs are not plain tensors"
@@ -24,7 +25,7 @@ UNKNOWN_MEAN_WEIGHTS: Final = "it computes a mean with unknown sample weights"
 SHAPES: Final = "the dimensions of its outputs depend on the batch size"
 UNCHECKED: Final = "its shardability check would exceed the time budget"
 #: With these obstacles, every peer must run the forward pass itself, and can't take its outputs from the log.
-IMPURE: Final = (HAS_SIDE_EFFECTS, HOOKS, RESULTS)
+IMPURE: Final = (HAS_SIDE_EFFECTS, READS_VALUES, HOOKS, RESULTS)
 
 #: How one output of the shards is merged: concatenated along this dimension, identical on all shards, summed, or averaged.
 MergeRule: TypeAlias = int | Literal["same", "sum", "mean"]
