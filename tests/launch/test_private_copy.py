@@ -25,6 +25,7 @@ from grapevine.script.file_access.listing_order import original_order
 from grapevine.script.file_access.redirection import own_files
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.mirror import OUTSIDE, PREFIX
+from tests.launch.ssh.lab import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -200,6 +201,32 @@ def test_the_first_machine_writes_and_the_others_wait_for_it(start: Start, home:
     first.end()
     ending.join()
     assert (os.listdir(), read(home)) == (["log"], {"log": "12"})
+
+
+def test_a_writer_learns_when_all_peers_that_trained_wait_for_it(
+    start: Start, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_folder, "WAITING_SECONDS", 0.0)
+    training, late, also_late, finished = start(), start(), start(), start()
+    assert not late.is_awaited()
+    finished.train(2, model="trained")
+    ending = threading.Thread(target=finished.end, daemon=True)
+    ending.start()
+    wait_until(late.is_awaited)
+    training.train(1)
+    wait_until(lambda: not late.is_awaited())
+    training.freeze()
+    (ticket,) = home.glob(".grapevine-*/0")
+
+    def is_awaited_after_long_silence() -> bool:
+        os.utime(ticket, (0, 0))
+        return late.is_awaited() and also_late.is_awaited()
+
+    wait_until(is_awaited_after_long_silence)
+    for machine in (training, late, also_late):
+        machine.close()
+    ending.join()
+    assert (os.listdir(), read(home)) == (["model"], {"model": "trained"})
 
 
 def test_other_commands_and_later_runs_write_their_own_results(start: Start, home: Path) -> None:

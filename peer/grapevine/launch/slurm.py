@@ -177,7 +177,7 @@ async def launch_task(
             log_dir /= f"task-{step.task}"
         elif step.task:
             log_dir = Path(stack.enter_context(TemporaryDirectory(prefix="grapevine-")))
-        running = launch(request, words, is_module=is_module, log_dir=log_dir)
+        running = launch(request, words, is_module=is_module, log_dir=log_dir, late_code=ExitCode.OK)
         if not step.task or log_dir is None:
             stack.callback(step.secret_file.unlink, missing_ok=True)
             return await running

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from support import slow_links
 
+from grapevine.channel.variables import FIRST
 from grapevine.system.exit_codes import ExitCode
 from tests.launch.ssh import fork_server
 from tests.launch.ssh.lab import NAMES, ROOT, Expected, Lab, guide_commands, laboratory, wait_until
@@ -162,6 +163,39 @@ def test_the_hostfile_of_the_guide_works_in_a_shared_folder(lab: Lab, expected: 
     expected.check(done, lab.project)
     assert "alice (2 processes, shared folder), bob (1 process, shared folder)" in done.err
     assert not lab.leftovers()
+
+
+#: The second host reaches the shared folder first, and so becomes its writer. Its worker never finishes starting.
+LATE_WRITER = f"""
+import glob, os, signal, sys, time
+number = os.environ.get("SLURM_PROCID", os.environ.get("{FIRST}"))
+if "LATE" in os.environ and "script_process" in str(sys.orig_argv):
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    time.sleep(1000)
+if number == "1":
+    os.environ["LATE"] = "1"
+while number == "0" and not glob.glob(".grapevine-*/0"):
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.usefixtures("without_forks")
+@pytest.mark.parametrize("place", ["ssh", "slurm"])
+def test_the_results_arrive_if_the_writer_of_a_shared_folder_never_joins(
+    place: str, lab: Lab, expected: Expected
+) -> None:
+    (modules := lab.folder / "modules").mkdir()
+    (modules / "sitecustomize.py").write_text(LATE_WRITER)
+    if place == "ssh":
+        lab.start_sshd(shares_folder=True)
+        command = f"grapevine run --hosts alice,bob --env PYTHONPATH={modules}"
+    else:
+        lab.start_slurm()
+        command = f"PYTHONPATH={modules} srun -N 2 grapevine run --min-peers 1"
+    done = lab.start(f"{command} train.py --epochs 3").finish()
+    expected.check(done, lab.project)
+    assert "takes over writing the results" in done.err
+    assert "exit code" not in done.err
 
 
 def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Expected) -> None:

@@ -29,9 +29,13 @@ BEAT_SECONDS: Final = 0.5
 #: A peer is gone if its file has not changed for this many seconds.
 SILENT_SECONDS: Final = 10.0
 PUBLISH_SECONDS: Final = 2.0
+#: A peer that has waited this long for its predecessors tells them and the user.
+WAITING_SECONDS: Final = 5.0
 ABANDONED_SECONDS: Final = 24 * 3600.0
 #: The prefix of a queue's name, and the number of digits of the command's hash that follow it.
 QUEUE, KEY_DIGITS = ".grapevine-", 12
+#: The notice of a peer that gives up its position in the queue.
+TOO_LATE: Final = "this peer is exiting, because the other peers in this folder finished before it could join"
 
 
 class Ticket(NamedTuple):
@@ -42,6 +46,7 @@ class Ticket(NamedTuple):
         is_complete: Whether the script succeeded and this peer wrote all its results.
         system: Identifies the kernel boot and PID namespace in which `pid` is valid.
         pid: The peer's process id.
+        is_waiting: Whether its script has succeeded, and it waits for its predecessors.
     """
 
     start: int = -1
@@ -50,6 +55,7 @@ class Ticket(NamedTuple):
     is_complete: bool = False
     system: str = ""
     pid: int = 0
+    is_waiting: bool = False
 
 
 class SharedFolder:
@@ -123,10 +129,10 @@ class SharedFolder:
         """Make sure that the folder has the results, after the script has ended. Return False if they could not be written."""
         is_written = copy is None
         if copy is not None:
-            began, has_noticed = time.monotonic(), False
+            began = time.monotonic()
             while has_succeeded and not is_stopped() and self._alive(range(self._number)):
-                if not has_noticed and time.monotonic() > began + SILENT_SECONDS / 2:
-                    has_noticed = True
+                if not self._ticket.is_waiting and time.monotonic() > began + WAITING_SECONDS:
+                    self._ticket = self._ticket._replace(is_waiting=True)
                     print_notice("waiting until another peer has written the results to this folder")
                 time.sleep(BEAT_SECONDS / 5)
             if has_succeeded and not is_stopped():
@@ -136,13 +142,24 @@ class SharedFolder:
         self._ticket = self._ticket._replace(is_complete=has_succeeded and is_written and not self._reached().unsaved)
         return True
 
+    def is_awaited(self) -> bool:
+        """Return whether no live peer trains any more, and a later one can't write its results until this peer leaves."""
+        found = {number: each for number in self._numbers() if (each := _read(self._path(number)))}
+        now = max((changed_at for changed_at, _ in found.values()), default=0)  # by the clock of the file server
+        trained = {
+            number: ticket
+            for number, (changed_at, ticket) in found.items()
+            if ticket is not None and ticket.steps and not ticket.has_left and now - changed_at < SILENT_SECONDS * 1e9
+        }
+        return any(number > self._number for number in trained) and all(each.is_waiting for each in trained.values())
+
     def leave(self) -> None:
         """Leave the queue. The last peer deletes it."""
         self._left.set()
         self._beating.join()
         self._ticket = self._ticket._replace(has_left=True)
         self._write()
-        numbers = [int(path.name) for path in self._folder.glob("*") if path.name.isdecimal()]
+        numbers = self._numbers()
         if self._alive(numbers):
             return
         # A silent peer may only be paused. If the queue is gone when it resumes, it assumes that the results are complete.
@@ -194,6 +211,9 @@ class SharedFolder:
             if not ticket.has_left and not is_killed and now < self._changes[number][1] + SILENT_SECONDS:
                 alive[number] = ticket
         return alive
+
+    def _numbers(self) -> list[int]:
+        return [int(path.name) for path in self._folder.glob("*") if path.name.isdecimal()]
 
     def _path(self, number: int) -> Path:
         return self._folder / str(number)

@@ -113,6 +113,10 @@ class Workplaces:
             shutil.rmtree(self._journals, ignore_errors=True)
         return True
 
+    def is_awaited(self) -> bool:
+        """Return whether other peers in this folder have finished the training, and wait for this one to write the results."""
+        return self._shared is not None and self._shared.is_awaited()
+
     def take_over(self, number: int) -> bool:
         """Publish a surviving worker's files if its run ended with a site missing. Return whether they were published."""
         copy = self.copies[number]

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
@@ -33,6 +33,7 @@ from grapevine.channel.variables import (
     STARTED,
     WARNINGS,
 )
+from grapevine.launch.folders.shared_folder import TOO_LATE
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
 from grapevine.launch.local.inputs import CHUNKS, PipedInput, mark_input, named_descriptors, open_inputs, reject_pipes
@@ -80,13 +81,22 @@ RANKS: Final = (
 WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
 #: Delay before another worker's warning is shown. It is suppressed if the first worker emits it too.
 SAME_WARNING_SECONDS: Final = 1.0
+#: How often a peer that has not joined yet checks whether the run has ended without it.
+TOO_LATE_SECONDS: Final = 1.0
 RESTART_WITH_LOADING: Final = (
     "starting the script again, to load these batches; --reload-data does that from the beginning"
 )
 RESTART_WITHOUT_SKIPPING: Final = "starting the script again, without skipping steps"
 
 
-async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
+async def launch(
+    request: ClusterRequest,
+    words: Sequence[str],
+    *,
+    is_module: bool,
+    log_dir: Path | None,
+    late_code: int = ExitCode.ABSENT,
+) -> int:
     """Run the workers of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
 
     With private data, a missing site or the failure of any other worker gives `ExitCode.INCOMPLETE`.
@@ -96,6 +106,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         words: The script and its arguments.
         log_dir: The folder for the output of the workers. If it is None, the terminal shows the output of the first worker, and the last
             lines of each one that has failed.
+        late_code: The exit code if other peers in the same folder finish before this one joins.
     """
     if request.num_loops > 1:
         reject_pipes(words)
@@ -106,13 +117,13 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
         request = request._replace(reloads={**request.reloads, loader: end.reason})
         rewind_input()
-    return end
+    return late_code if end is None else end
 
 
 async def _run_workers(
     request: ClusterRequest, words: Sequence[str], piped: PipedInput, *, is_module: bool, log_dir: Path | None
-) -> int | Reload:
-    """Run the workers once. Return the exit code, or the first worker's restart request."""
+) -> int | Reload | None:
+    """Run the workers once. Return the exit code, the first worker's restart request, or None if they were too late to join."""
     events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
     request = with_site_seed(request, words, number_in_cluster(0))
 
@@ -169,7 +180,8 @@ async def _run_workers(
         ended[0].add_done_callback(lambda _: _after_first(request, Path(files), ended, stopped, stop))
         if request.num_loops == 1:
             threads.submit(_print_gpus_of_single_worker)
-        connections = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
+        connections, joined = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
+        is_too_late = await _stop_if_too_late(places, joined, ended[0], workers, stopped)
         code, *others = await asyncio.gather(*ended)
         if request.is_gossip and ExitCode.ABSENT in others and not (code or ReachedStep.load(Path(files)).steps):
             code = ExitCode.ABSENT  # the others could not train without the first worker
@@ -177,19 +189,48 @@ async def _run_workers(
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
+        if is_too_late:
+            return None
         if not stopped.is_set() and code != 128 + signal.SIGINT and (reload := Reload.load(Path(files))) is not None:
             piped.keep(Path(files))
             return reload
-        if not await asyncio.to_thread(places.finish, has_succeeded=not code):
-            code = code or 1
-        if _has_crashed(code) and request.seed is not None and 0 in others:
-            has_results = await asyncio.to_thread(places.take_over, 1 + others.index(0))
-            code = ExitCode.INCOMPLETE if has_results else code
+        code = await asyncio.to_thread(_write_results, request, places, code, others)
         if request.has_own_data and not code and (notice := _missing_sites(Path(files), workers)):
             print_notice(notice)
             code = ExitCode.INCOMPLETE
     drop_site_seed(request, code)
     return code if code >= 0 else 128 - code
+
+
+def _write_results(request: ClusterRequest, places: Workplaces, code: int, others: Sequence[int]) -> int:
+    """Make sure that the folder has the results, given the exit codes of the first and the other workers. Return the new exit code."""
+    if not places.finish(has_succeeded=not code):
+        code = code or 1
+    if _has_crashed(code) and request.seed is not None and 0 in others and places.take_over(1 + others.index(0)):
+        return ExitCode.INCOMPLETE
+    return code
+
+
+async def _stop_if_too_late(
+    places: Workplaces,
+    joined: Collection[int],
+    first_ended: asyncio.Future[int],
+    workers: Sequence[Worker],
+    stopped: asyncio.Event,
+) -> bool:
+    """Stop the workers and return True if the other peers in this folder finish before any worker joins.
+
+    Otherwise those peers would wait for this one to write the results, while it waits for their cluster.
+    """
+    while not (joined or first_ended.done()):
+        if await asyncio.to_thread(places.is_awaited) and not joined:
+            print_notice(TOO_LATE)
+            stopped.set()
+            for worker in workers:
+                worker.kill()  # a script's SIGTERM handler could save the untrained model
+            return True
+        await asyncio.wait([first_ended], timeout=TOO_LATE_SECONDS)
+    return False
 
 
 def _common_variables(listener: ScriptListener, files: str, *, records_input: bool) -> dict[str, str]:
@@ -249,8 +290,8 @@ def _pass_on(workers: Sequence[Worker], sign: signal.Signals) -> None:
 
 def _start_daemon(
     request: ClusterRequest, listener: ScriptListener, ended: Sequence[asyncio.Future[int]], stopped: asyncio.Event
-) -> list[asyncio.Task[None]]:
-    """Start the tasks that connect each worker to the cluster, and return them.
+) -> tuple[list[asyncio.Task[None]], Collection[int]]:
+    """Start the tasks that connect each worker to the cluster. Return them, and the growing set of workers that have joined.
 
     Args:
         ended: Futures for the workers' exit codes.
@@ -271,7 +312,7 @@ def _start_daemon(
 
     for number, each in enumerate(ended):
         each.add_done_callback(partial(forget, number))
-    return connections
+    return connections, session.joined
 
 
 def number_in_cluster(number: int) -> int:
@@ -445,6 +486,7 @@ class Worker:
             self._process.send_signal(sign)
 
     def kill(self) -> None:
+        self._was_stopped = True
         self._process.kill()
 
     def _save(self, data: bytes) -> None:

@@ -8,6 +8,7 @@ import time
 from typing import Final
 
 from grapevine.channel.reached import ENDED_WITHOUT
+from grapevine.launch.folders.shared_folder import TOO_LATE
 from grapevine.launch.ssh.connection import Connection
 from grapevine.launch.ssh.messages import Ready
 from grapevine.launch.ssh.output import Lines, Notices
@@ -43,6 +44,7 @@ class Attempt:
         is_silent: Whether its agent has stopped answering.
         page: The notice with the address of its web page.
         lacks_site: Whether its script has succeeded in a run that ended without one of its sites.
+        is_too_late: Whether the other hosts in its folder finished before it could join.
     """
 
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
@@ -55,6 +57,7 @@ class Attempt:
         self.steps, self.is_early, self.lacks_mean = 0, False, False
         self.is_stopped, self.is_silent, self.page = False, False, ""
         self.lacks_site = False
+        self.is_too_late = False
         self._last = b""
 
     @property
@@ -96,6 +99,7 @@ class Attempt:
         self.differs |= sentence.startswith(f"peer {self.peer} ") and LEFT in sentence
         self.is_stopped |= sentence.startswith(STOPPED)
         self.lacks_site |= sentence.startswith(ENDED_WITHOUT)
+        self.is_too_late |= sentence == TOO_LATE
         self.is_idle |= IDLE in sentence
         self.lacks_mean |= INSIDE in sentence
         if UNSAVED.match(sentence):

@@ -324,7 +324,7 @@ class Supervisor:
                 # Such a host has the results. `last_codes` passes its exit code on.
                 has_results = attempt.lacks_site and message.code == ExitCode.INCOMPLETE
                 attempt.ended.set_result(ExitCode.OK if has_results else message.code)
-                self.last_codes[attempt.name] = message.code
+                self.last_codes[attempt.name] = ExitCode.OK if attempt.is_too_late else message.code
             self._find_early_ends()
             self.changed.set()
 
@@ -352,6 +352,11 @@ class Supervisor:
     async def _starts_again(self, attempt: Attempt) -> bool:
         """Report a failure, and return whether another start may fix it. Raise Unusable."""
         if not (code := attempt.ended.result()) or self.is_ending:
+            return False
+        if attempt.is_too_late:
+            attempt.is_dropped = True
+            self._terminal.notify(f"the training ended before {attempt.name} could join")
+            self._follow()
             return False
         lines, earlier = attempt.last_lines, self.running
         if missing := MISSING.match("".join(lines[-1:])):
