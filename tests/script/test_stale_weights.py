@@ -6,6 +6,7 @@ import io
 import json
 import os
 import pickle
+import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -135,7 +136,9 @@ def test_every_outdated_file_is_named_relative_to_the_start_folder(
         torch.save(WRONG, name)
     os.chdir("..")
     script.close()
-    assert f"still the older file: {', '.join(names)};" in capsys.readouterr().err
+    lists = re.findall("still the older file: (.+);", capsys.readouterr().err)
+    assert len(lists) > 1
+    assert ", ".join(lists) == ", ".join(names)
 
 
 def test_a_buffer_stays_wrong_after_the_fast_forward(script: Script, capsys: pytest.CaptureFixture[str]) -> None:

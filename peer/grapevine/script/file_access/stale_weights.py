@@ -166,13 +166,13 @@ class StaleWeightGuard(OwnFiles):
 
     def _report(self) -> None:
         for state, exists in (("absent", False), ("still the older file", True)):
-            if names := [
-                os.path.relpath(path, self._start_folder) for path in self._written if path.exists() == exists
-            ]:
-                # An outdated file looks like a result, so all of them are named. `--hosts` replaces the named ones.
-                limit = len(names) if exists else MAX_NAMED
-                more = f" and {len(names) - limit} more" if len(names) > limit else ""
-                files = ", ".join(names[-limit:]) + more
+            names = [os.path.relpath(path, self._start_folder) for path in self._written if path.exists() == exists]
+            if exists or len(names) <= MAX_NAMED:
+                # An outdated file looks like a result, so all of them are named. `--hosts` replaces the named ones, and cuts long lines.
+                lists = [", ".join(names[i : i + MAX_NAMED]) for i in range(0, len(names), MAX_NAMED)]
+            else:
+                lists = [f"{', '.join(names[-MAX_NAMED:])} and {len(names) - MAX_NAMED} more"]
+            for files in lists:
                 print_notice(
                     f"not written, because this peer was fast-forwarding, and so {state}: {files}; copy these files from another peer"
                 )
