@@ -236,3 +236,8 @@ def test_the_page_explains_that_rounds_are_different_amounts_of_work() -> None:
 
 def test_texts_and_attributes_are_escaped_but_nested_elements_are_not() -> None:
     assert element("p", element("b", "<"), "&", class_='"') == '<p class="&quot;"><b>&lt;</b>&amp;</p>'
+
+
+def test_the_page_of_a_run_without_a_target_shows_no_miss() -> None:
+    results = [example(seconds=None, config={"target_loss": None})]
+    assert "not reached" not in render(results, summarise(results), [])

@@ -24,6 +24,7 @@ from grapevine.compare.run import (
     check_cells,
     command_line,
     config_of,
+    default_algorithms,
     open_folder,
     run_cells,
     run_processes,
@@ -125,6 +126,23 @@ def test_options_that_no_cell_has_or_that_a_cell_does_not_support_are_errors(
     cells = matrix(["none"], algorithms, ["barrier", "first"], 1)
     with pytest.raises(ConfigError, match=sentence):
         check_cells(cells, validated({**BASE, **options}))
+
+
+@pytest.mark.parametrize(
+    ("topology", "has_ring"),
+    [(None, True), ("ring", True), ("star", False), ("base", False), ("examples.plug_ins:Barbell", False)],
+)
+def test_the_default_algorithms_run_on_any_topology(topology: str | None, has_ring: bool) -> None:
+    base = validated({**BASE, "peers": 8} | ({"topology": topology} if topology else {}))
+    algorithms = default_algorithms(base)
+    check_cells(matrix(["none"], algorithms, ["barrier", "first"], 1), base)
+    assert ("ring-all-reduce" in algorithms) == has_ring
+
+
+def test_an_impossible_schedule_is_reported_before_the_first_run() -> None:
+    cells = matrix(["none"], ["dpsgd", "ring-all-reduce"], ["barrier"], 1)
+    with pytest.raises(ConfigError, match="ring"):
+        check_cells(cells, validated({**BASE, "peers": 8, "topology": "star"}))
 
 
 def test_a_default_of_one_algorithm_is_not_applied_to_the_others() -> None:

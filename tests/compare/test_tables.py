@@ -155,3 +155,7 @@ def test_a_metric_of_the_task_is_a_column_without_percent_signs() -> None:
     table = results_table(results)
     column = next(column for column in table.columns if column.header == "BLEU")
     assert [str(cell) for cell in column.cells if str(cell)] == ["2.5", "2.5"]
+
+
+def test_a_run_without_a_target_has_not_missed_one() -> None:
+    assert "no target" in printed([example(seconds=None, config={"target_loss": None})])

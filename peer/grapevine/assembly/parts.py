@@ -144,10 +144,11 @@ def check_edge_weights(config: Config) -> None:
         )
 
 
-def make_schedule(config: Config) -> Schedule:
+def make_schedule(config: Config, *, ignore_weights: bool = False) -> Schedule:
     """Return the schedule: which peers exchange in which round. Raise TopologyError or ConfigError."""
     check_method(config)
-    check_edge_weights(config)
+    if not ignore_weights:
+        check_edge_weights(config)
     topology, varying = make_topology(config)
     if isinstance(config.method, RandomGraphs) and (every := config.method.random_graph_every):
         graph = config.options_of("topology")

@@ -202,8 +202,13 @@ def compare(
         typer.Option("--scenario", help="Name or TOML file of a scenario; may be repeated", show_default="none"),
     ] = None,
     algorithms: Annotated[
-        str, typer.Option("--algorithms", help="Algorithm names or module:Class, separated by commas")
-    ] = "shared-batch, ring-all-reduce, dpsgd",
+        str | None,
+        typer.Option(
+            "--algorithms",
+            help="Algorithm names or module:Class, separated by commas",
+            show_default="shared-batch, dpsgd, and ring-all-reduce if the topology allows it",
+        ),
+    ] = None,
     closings: Annotated[
         str, typer.Option("--closings", help="Names of closing policies, separated by commas")
     ] = "barrier,first",
@@ -229,7 +234,7 @@ def compare(
         config,
         Reporter(console),
         scenarios=list(dict.fromkeys(scenario or ["none"])),
-        algorithms=_names(algorithms),
+        algorithms=None if algorithms is None else _names(algorithms),
         closings=_names(closings),
         seeds=seeds,
         simulated=simulated,

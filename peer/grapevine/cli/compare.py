@@ -17,7 +17,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from grapevine.compare.cells import Cell, CellResult, matrix, short_name
 from grapevine.compare.report_page import write_comparison
-from grapevine.compare.run import check_cells, config_of, open_folder, run_cells
+from grapevine.compare.run import check_cells, config_of, default_algorithms, open_folder, run_cells
 from grapevine.compare.tables import failures, remarks, results_table, summarise, time_table
 from grapevine.compare.watch import CellWatch
 from grapevine.monitoring.terminal.console import Reporter
@@ -34,7 +34,7 @@ def run_comparison(
     reporter: Reporter,
     *,
     scenarios: Sequence[str],
-    algorithms: Sequence[str],
+    algorithms: Sequence[str] | None,
     closings: Sequence[str],
     seeds: int,
     simulated: bool,
@@ -42,6 +42,8 @@ def run_comparison(
     out: Path,
 ) -> None:
     """Validate the options of `grapevine compare`, execute its runs, and report the results. Raise Fatal or ConfigError."""
+    if algorithms is None:
+        algorithms = default_algorithms(config)
     for option, given, valid in (
         ("algorithm", algorithms, choices("algorithm")),
         ("closing", closings, choices("closing")),
@@ -153,7 +155,8 @@ class _Progress:
         self._cell = None
         self._watch.reset()
         cell, seconds, error = result.cell, result.report["seconds_to_target"], result.report["error"]
-        reached = error or (f"{seconds:.1f} s" if seconds is not None else "target not reached")
+        without_time = "done" if self._config.target_loss is None else "target not reached"
+        reached = error or (without_time if seconds is None else f"{seconds:.1f} s")
         line = f"{cell.scenario:14s} {cell.label:26s} seed {cell.seed}  {reached}"
         self._reporter.emit(line, "cell", **asdict(cell), seconds_to_target=seconds, error=error)
 

@@ -198,8 +198,11 @@ def _results_section(results: Sequence[CellResult], summaries: Sequence[Summary]
         f"Seconds until the mean model's training loss is at most {_target(results)}. Speedups over barrier with the same "
         f"algorithm are bold above {TIE:g}."
     )
+    has_target = _target(results) != "?"
+    if not has_target:
+        text = "Set --target-loss to compare the time to a loss."
     metrics = tables.metric_names(summaries)
-    lines = [tables.results_line(entry, metrics) for entry in summaries]
+    lines = [tables.results_line(entry, metrics, has_target=has_target) for entry in summaries]
     table = _table(summaries, lines, lambda entry: _description(entry.scenario, results))
     return [element("h2", "Results"), element("p", text), table]
 

@@ -23,6 +23,7 @@ from grapevine.assembly.parts import (
     check_method,
     has_unused_weights,
     make_scenario,
+    make_schedule,
     make_stragglers,
     make_topology,
     make_wire,
@@ -54,6 +55,16 @@ def config_of(cell: Cell, base: Config) -> Config:
     return validated({name: value for name, value in values.items() if name not in misplaced})
 
 
+def default_algorithms(base: Config) -> list[str]:
+    """Return the algorithms to compare if the user names none. ring-all-reduce is left out if it can't run on the user's topology."""
+    graph = base.model_dump(include={"peers", "seed", "topology", *base.options_of("topology")}, exclude_unset=True)
+    try:
+        make_schedule(validated({**graph, "algorithm": "ring-all-reduce"}), ignore_weights=True)
+    except (ConfigError, TopologyError):
+        return ["shared-batch", "dpsgd"]
+    return ["shared-batch", "ring-all-reduce", "dpsgd"]
+
+
 def check_cells(cells: Sequence[Cell], base: Config) -> None:
     """Raise ConfigError if a run of the comparison has invalid options, or if an option has no effect in any run."""
     configs = [config_of(cell, base) for cell in cells]
@@ -65,7 +76,7 @@ def check_cells(cells: Sequence[Cell], base: Config) -> None:
             for config in configs:
                 check_edge_weights(config)
         for config in configs:
-            make_topology(config)
+            make_schedule(config, ignore_weights=True)
     except TopologyError as error:
         raise ConfigError(str(error)) from None
     misplaced = [validated(_values(cell, base)).misplaced() for cell in cells]

@@ -379,15 +379,18 @@ class Entry(NamedTuple):
 STYLES = {"missed": "yellow", "faster": "bold green", "min – max, s": "dim"}
 
 
-def results_line(entry: Summary, metrics: Iterable[str]) -> list[Entry]:
+def results_line(entry: Summary, metrics: Iterable[str], *, has_target: bool) -> list[Entry]:
     """Return the line of a method in the table with the results."""
-    missed, faster = entry.seconds is None, (entry.speed_up or 0) > TIE
+    missed = has_target and entry.seconds is None
+    faster = (entry.speed_up or 0) > TIE
     worst, expected = entry.worst_peer_test_accuracy, entry.expected_speed_up
     failed = f"{entry.failed} failed" if entry.failed else ""
     speed_up = factor_text(entry.speed_up, at_least=entry.at_least)
     return [
-        Entry("to target", seconds_text(entry.seconds), failed, "missed" if missed else ""),
-        Entry("min – max, s", _spread_text(entry)),
+        Entry(
+            "to target", seconds_text(entry.seconds) if has_target else "no target", failed, "missed" if missed else ""
+        ),
+        Entry("min – max, s", _spread_text(entry) if has_target else "–"),
         Entry("speedup", speed_up, mark="faster" if faster else ""),
         Entry("samples/s", format_number(entry.rate)),
         Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
@@ -422,9 +425,10 @@ def results_table(results: Sequence[CellResult]) -> Table:
     left_out = {"samples/s", "vs. barrier", *(() if any(entry.seeds > 1 for entry in entries) else ("min – max, s",))}
     if all(entry.closing == REFERENCE for entry in entries):  # each method would be compared with itself
         left_out.add("speedup")
+    has_target = any(result.report["config"].get("target_loss") is not None for result in results)
     lines = []
     for entry in entries:
-        first, *others = results_line(entry, metric_names(entries))
+        first, *others = results_line(entry, metric_names(entries), has_target=has_target)
         text = "failed" if entry.failed == entry.seeds else first.text
         lines.append([first._replace(text=text), *(each for each in others if each.title not in left_out)])
     return _table(entries, lines)
