@@ -52,7 +52,7 @@ def step_of_calls(peers: range) -> list[calls.Message]:
     position = entry.position
     assert entry.fingerprint is not None
     shards = calls.ShardReport(
-        position, entry.name, entry.fingerprint, 5, entry.division, (1,), seconds=random.random()
+        position, entry.name, entry.fingerprint, 5, entry.shard_sizes, (1,), seconds=random.random()
     )
     view = calls.DaemonReply(
         calls.ShardingPlan({5: {peer: random.random() for peer in peers}}), position, position, position

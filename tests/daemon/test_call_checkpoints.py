@@ -65,7 +65,7 @@ async def test_a_checkpoint_appends_only_the_new_entries(tmp_path: Path) -> None
 async def test_gradients_and_old_large_values_take_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_files, "FILE_BYTES", 50_000)
     monkeypatch.setattr(log_files, "WINDOW_BYTES", 150_000)
-    (host := Host(tmp_path)).log.add(gradients := LogEntry((0, 1), "gradients", is_sum=True, data=bytes(10)))
+    (host := Host(tmp_path)).log.add(gradients := LogEntry((0, 1), "gradients", is_all_reduce=True, data=bytes(10)))
     for first in range(1, 100, 10):
         await host.train(first, first + 9)
     assert sum(map(len, snapshot(tmp_path).values())) < 350_000

@@ -26,8 +26,8 @@ class SteadyRetries(RetryPolicy):
 
     def should_shard(
         self,
-        num_laps: int,
-        num_shared: int,
+        num_iterations: int,
+        num_sharded: int,
         sharded_seconds: float,
         replicated_seconds: float,
         slowest: float,
@@ -37,7 +37,9 @@ class SteadyRetries(RetryPolicy):
         is_step = credit < math.inf
         if replicated_seconds >= MIN_CALL_SECONDS * (CONTENTION if is_step else 1):
             sharded_seconds = min(sharded_seconds, replicated_seconds / 2)
-        return super().should_shard(num_laps, num_shared, sharded_seconds, replicated_seconds, slowest, lag, credit)
+        return super().should_shard(
+            num_iterations, num_sharded, sharded_seconds, replicated_seconds, slowest, lag, credit
+        )
 
 
 def install() -> None:

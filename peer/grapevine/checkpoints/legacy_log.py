@@ -32,15 +32,15 @@ def decode_legacy(data: bytes) -> LogEntry | SharedValue:
 
 
 def _entry(fields: Any, data: bytes) -> LogEntry:
-    position, name, fingerprint, division, sources, is_sum, seconds, gap, _ = fields
-    valid(fields, position and division.keys() == sources.keys() and all(rows > 0 for rows in division.values()))
+    position, name, fingerprint, shard_sizes, sources, is_all_reduce, seconds, gap, _ = fields
+    valid(fields, position and shard_sizes.keys() == sources.keys() and all(rows > 0 for rows in shard_sizes.values()))
     return LogEntry(
         position=tuple(map(_number, position)),
         name=valid(name, type(name) is str),
         fingerprint=None if fingerprint is None else _fingerprint(*fingerprint),
-        division={_number(int(shard)): _number(rows) for shard, rows in division.items()},
+        shard_sizes={_number(int(shard)): _number(rows) for shard, rows in shard_sizes.items()},
         sources={_number(int(shard)): _number(peer) for shard, peer in sources.items()},
-        is_sum=valid(is_sum, type(is_sum) is bool),
+        is_all_reduce=valid(is_all_reduce, type(is_all_reduce) is bool),
         seconds=_seconds(seconds),
         gap=_seconds(gap),
         data=data,

@@ -102,7 +102,7 @@ class ScriptWatch:
             return "starting"
         if is_cut_off(control):
             return "cut_off"
-        if member.is_resting:
+        if member.is_idle:
             return "resting"
         if not (status.is_up_to_date and status.is_near):
             return "fast_forwarding"

@@ -429,7 +429,7 @@ class Cluster:
         if self.num_cores and not self._number and communicator.position > START:
             before, after = (
                 (self.num_cores, self._num_threads)
-                if communicator.link.view.plan.is_worth
+                if communicator.link.view.plan.is_worth_sharding
                 else (self._num_threads, self.num_cores)
             )
             if torch.get_num_threads() == before:  # otherwise the script has set it

@@ -46,7 +46,7 @@ def of_calls(batch: int) -> Planner:
         costs = {slot: CallCost(batch, 1, rate, batch / rate) for slot, rate in speeds.items()}
         statuses = {slot: PeerStatus(costs={1: cost}) for slot, cost in costs.items()}
         before = make_plan(statuses, statuses, NetworkEstimate({}, 1e9, 1e9), before, history)
-        return tuple(shard_sizes_for(before.teams[1], batch, 1).values())
+        return tuple(shard_sizes_for(before.throughputs[1], batch, 1).values())
 
     return plan
 

@@ -35,7 +35,7 @@ NUM_VALIDATION_BATCHES: Final = 3
 class Job:
     """size: the number of weights. result_bytes: of the results of a shard, besides its loss. forward, loading: seconds for a batch.
     patience: the script stops after so many validations without a new best one. streams: whether it tries a streamed sum first.
-    is_noisy: whether results depend on the division of a call, as with dropout."""
+    is_noisy: whether results depend on the shard sizes, as with dropout."""
 
     steps: int = 60
     size: int = USED
@@ -82,8 +82,10 @@ class Call(ShardableCall):
 
     is_pure, can_shard_submodules = True, False
 
-    def __init__(self, script: Script, kind: CallSignature, batch: int) -> None:
-        super().__init__(script.communicator, kind, str(kind.number), ROWS, ROWS, is_training=kind.number == 1)
+    def __init__(self, script: Script, signature: CallSignature, batch: int) -> None:
+        super().__init__(
+            script.communicator, signature, str(signature.number), ROWS, ROWS, is_training=signature.number == 1
+        )
         self.sources: dict[int, list[int]] = {}
         self._script = script
         self._inputs = (np.arange(ROWS) * 37 + batch * 101 + script.data_offset) % PRIME
@@ -114,7 +116,7 @@ class Call(ShardableCall):
         shards = [split(each) for each in split(entry.data)]
         if not shards or (self.communicator.is_up_to_date and any(len(each) < 3 for each in shards)):
             return MISSING
-        for shard, rows in rows_of(entry.division).items():
+        for shard, rows in rows_of(entry.shard_sizes).items():
             self.sources.setdefault(entry.sources[shard], []).extend(rows)
         return sum(struct.unpack("d", each[1])[0] for each in shards)
 
@@ -140,62 +142,62 @@ class Script:
         self.shared_at: list[int] = []
         self.refused: Sequence[int] = ()
         self._sleep = sleep
-        self._kinds = communicator.profiler.signatures = [
+        self._signatures = communicator.profiler.signatures = [
             CallSignature(1, "training", 0),
             CallSignature(2, "validation", 0),
         ]
-        for kind in self._kinds:
-            kind.sharding_spec = ShardingSpec("")
-        self._kinds[0].costs.trained_bytes = 4 * job.size
+        for signature in self._signatures:
+            signature.sharding_spec = ShardingSpec("")
+        self._signatures[0].costs.trained_bytes = 4 * job.size
 
     def compute(self, passes: float) -> None:
         self._sleep(passes * self.job.forward * self.slowness)
 
     def train(self, steps: int) -> None:
         job, communicator, best, num_worse = self.job, self.communicator, float("inf"), 0
-        first = Call(self, self._kinds[0], 0)
-        self._kinds[0].costs.num_calls = 1  # the trial
+        first = Call(self, self._signatures[0], 0)
+        self._signatures[0].costs.num_calls = 1  # the trial
         communicator.begin(first.fingerprint, first.name)
         communicator.profiler.begin()
         for step in range(steps):
             self._step(step)
             if step % job.validate_every == job.validate_every - 1:
-                losses = [self._call(self._kinds[1], -batch)[1] for batch in range(NUM_VALIDATION_BATCHES)]
+                losses = [self._call(self._signatures[1], -batch)[1] for batch in range(NUM_VALIDATION_BATCHES)]
                 self.figures += [("validation", step, loss) for loss in losses]
                 best, num_worse = min(best, sum(losses)), 0 if sum(losses) < best else num_worse + 1
                 if num_worse >= job.patience:
                     break
         self.forward.renew()
 
-    def _call(self, kind: CallSignature, batch: int) -> tuple[Call, float]:
+    def _call(self, signature: CallSignature, batch: int) -> tuple[Call, float]:
         """Do what the hook around a module does."""
         self._sleep(self.job.loading)
-        kind.costs.num_calls += 1
-        position = self.communicator.next_position(is_training=kind.number == 1)
+        signature.costs.num_calls += 1
+        position = self.communicator.next_position(is_training=signature.number == 1)
         self.forward.renew()
-        call = Call(self, kind, batch)
+        call = Call(self, signature, batch)
         return call, run_forward(call, position)
 
     @contextmanager
     def _timed(self, account: str) -> Iterator[None]:
         breakdown = self.communicator.profiler.breakdown
-        with breakdown.also_record_in(self._kinds[0].costs.call_timer.accounts), breakdown.on(account):
+        with breakdown.also_record_in(self._signatures[0].costs.call_timer.accounts), breakdown.on(account):
             yield
 
     def _step(self, step: int) -> None:
         communicator, weights, divided = self.communicator, self.optimizer.weights, list[Call]()
         weights.grad, own = torch.zeros(self.job.size), torch.zeros(USED)
         for batch in range(step * self.job.accumulation, (step + 1) * self.job.accumulation):
-            call, loss = self._call(self._kinds[0], batch)
+            call, loss = self._call(self._signatures[0], batch)
             self.figures.append(("loss", step, loss))
             began = time.monotonic()
             if call.sources:
                 divided.append(call)
                 with self._timed("shards"):
                     own += call.gradient(call.sources.get(communicator.slot, []), 2)
-                self._kinds[0].costs.backward += time.monotonic() - began
+                self._signatures[0].costs.backward += time.monotonic() - began
                 if rows := call.sources.get(communicator.slot):
-                    communicator.profiler.add_shard(self._kinds[0], len(rows) / ROWS, time.monotonic() - began)
+                    communicator.profiler.add_shard(self._signatures[0], len(rows) / ROWS, time.monotonic() - began)
             elif communicator.is_up_to_date:
                 weights.grad[:USED] += call.gradient(range(ROWS), 2)
                 communicator.profiler.add_replicated_backward(time.monotonic() - began)
@@ -229,8 +231,8 @@ class Script:
 
         name = str([sorted((machine, len(each)) for machine, each in call.sources.items()) for call in calls])
         seconds = 2 * self.job.forward * self.slowness * rows.get(slot, 0) / ROWS
-        self._kinds[0].costs.num_sums += 1
-        self._kinds[0].costs.gradient_bytes += 4 * self.job.size
+        self._signatures[0].costs.num_sums += 1
+        self._signatures[0].costs.gradient_bytes += 4 * self.job.size
         total = AllReduceRequest(
             name, 1, calls[-1].fingerprint, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )

@@ -378,30 +378,30 @@ class Process:
 
     def _reduce(self, reduce: StartAllReduce) -> None:
         """As in the transport, only the serial number identifies an all-reduce, and it must grow."""
-        simulation, close = self._simulation, reduce.close
-        is_able = reduce.can_take_part and close.step > self._serial
-        self._serial = max(self._serial, close.step)
-        streams = reduce.can_take_part and bool(role_of(self.slot, reduce.route, close))
-        self._stream = close.step if streams else self._stream
-        if self.slot in close.owners and not (streams and is_able):
-            simulation.posted.setdefault((close.step, self.slot), self._vector.clone() if is_able else None)
+        simulation, reduce_plan = self._simulation, reduce.reduce_plan
+        is_able = reduce.can_take_part and reduce_plan.step > self._serial
+        self._serial = max(self._serial, reduce_plan.step)
+        streams = reduce.can_take_part and bool(role_of(self.slot, reduce.route, reduce_plan))
+        self._stream = reduce_plan.step if streams else self._stream
+        if self.slot in reduce_plan.owners and not (streams and is_able):
+            simulation.posted.setdefault((reduce_plan.step, self.slot), self._vector.clone() if is_able else None)
         deadline = simulation.now + (REDUCE_SECONDS if is_able else 0.0)
 
         def look() -> None:
-            vectors = [simulation.posted.get((close.step, owner), ...) for owner in close.owners]
+            vectors = [simulation.posted.get((reduce_plan.step, owner), ...) for owner in reduce_plan.owners]
             has_failed = simulation.now >= deadline or any(each is None for each in vectors)
-            has_failed |= any(owner not in (self.slot, *self.links) for owner in close.owners)
+            has_failed |= any(owner not in (self.slot, *self.links) for owner in reduce_plan.owners)
             if not has_failed and any(each is ... for each in vectors):
                 simulation.at(simulation.now + 0.005, partial(self.handle, look))
                 return
             if not has_failed:
-                self._sums[reduce.position] = torch.stack([each[: close.size[0]] for each in vectors]).sum(0)  # type: ignore[index]
+                self._sums[reduce.position] = torch.stack([each[: reduce_plan.size[0]] for each in vectors]).sum(0)  # type: ignore[index]
             if streams:
                 self._stream = None
-                simulation.posted.setdefault((close.step, self.slot), None)
+                simulation.posted.setdefault((reduce_plan.step, self.slot), None)
                 if not has_failed:
-                    self._vector[: close.size[0]] = self._sums.pop(reduce.position)
-                self._write(StreamProgress(FAILED if has_failed else close.size[0]))
+                    self._vector[: reduce_plan.size[0]] = self._sums.pop(reduce.position)
+                self._write(StreamProgress(FAILED if has_failed else reduce_plan.size[0]))
             self.member.peers.num_transfers -= 1
             self.member.reduced(reduce.position, simulation.now)
 
@@ -457,7 +457,17 @@ def control_messages(machines: int) -> float:
 def _short(message: Any) -> str:
     if type(message).__name__ == "NewEntry":
         message = decode(message.data)
-    names = ("position", "after", "frontier", "division", "shards", "sources", "teams", "num_bytes", "is_final")
+    names = (
+        "position",
+        "after",
+        "frontier",
+        "shard_sizes",
+        "shards",
+        "sources",
+        "throughputs",
+        "num_bytes",
+        "is_final",
+    )
     return " ".join(
         [type(message).__name__, *(str(getattr(message, each)) for each in names if hasattr(message, each))]
     )

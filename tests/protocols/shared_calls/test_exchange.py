@@ -30,12 +30,12 @@ EQUAL = {0: 4, 1: 4, 2: 4}
 
 
 def computed(
-    division: ShardSizes, shards: Collection[int], mark: Fingerprint = RIGHT, *, is_sum: bool = False
+    shard_sizes: ShardSizes, shards: Collection[int], mark: Fingerprint = RIGHT, *, is_all_reduce: bool = False
 ) -> ShardReport:
     """A sum counts how often it contains each shard."""
     vector = np.array([shard in shards for shard in range(8)], np.float32)
-    data = vector.tobytes() * bool(shards) if is_sum else join(bytes([shard, mark == RIGHT]) for shard in shards)
-    return ShardReport((1, 0), "call", mark, 0, division, tuple(shards), 8 * is_sum, seconds=1.0, data=data)
+    data = vector.tobytes() * bool(shards) if is_all_reduce else join(bytes([shard, mark == RIGHT]) for shard in shards)
+    return ShardReport((1, 0), "call", mark, 0, shard_sizes, tuple(shards), 8 * is_all_reduce, seconds=1.0, data=data)
 
 
 def decide(
@@ -55,9 +55,12 @@ def decide(
             exchange.give_up(machine)
         if not (requests := list(exchange.assign({}, 0.0))):
             return exchange.entry(0.0), exchange
-        for machine, (_, division, numbers) in requests:
+        for machine, (_, shard_sizes, numbers) in requests:
             if machine not in lost:
-                add(machine, computed(division, numbers, first[machine].fingerprint, is_sum=first[machine].size > 0))
+                add(
+                    machine,
+                    computed(shard_sizes, numbers, first[machine].fingerprint, is_all_reduce=first[machine].size > 0),
+                )
     raise AssertionError("the exchange does not end")
 
 
@@ -74,17 +77,19 @@ divisions = st.dictionaries(machines, st.integers(1, 9), min_size=1)
     st.booleans(),
 )
 def test_an_entry_contains_each_shard_exactly_once(
-    new: ShardSizes, old: ShardSizes, has_new_plan: dict[int, bool], nan: set[int], lost: set[int], is_sum: bool
+    new: ShardSizes, old: ShardSizes, has_new_plan: dict[int, bool], nan: set[int], lost: set[int], is_all_reduce: bool
 ) -> None:
     plans = {machine: new if is_new else old for machine, is_new in has_new_plan.items()}
-    first = {machine: computed(plan, {machine} & plan.keys(), is_sum=is_sum) for machine, plan in plans.items()}
+    first = {
+        machine: computed(plan, {machine} & plan.keys(), is_all_reduce=is_all_reduce) for machine, plan in plans.items()
+    }
     entry, _ = decide(first, nan=nan, lost=lost - {min(first)})
-    assert entry.division in (new, old)
+    assert entry.shard_sizes in (new, old)
     assert set(entry.sources.values()) <= first.keys()
-    if is_sum:
-        assert np.frombuffer(entry.data, np.float32).tolist() == [shard in entry.division for shard in range(8)]
+    if is_all_reduce:
+        assert np.frombuffer(entry.data, np.float32).tolist() == [shard in entry.shard_sizes for shard in range(8)]
     else:
-        assert [each[0] for each in split(entry.data)] == [*entry.division]
+        assert [each[0] for each in split(entry.data)] == [*entry.shard_sizes]
 
 
 @pytest.mark.parametrize(
@@ -103,10 +108,12 @@ def test_only_the_majority_contributes(marks: tuple[Fingerprint, ...], sources: 
     assert all(each[1] for each in split(entry.data))
 
 
-@pytest.mark.parametrize("is_sum", [False, True])
+@pytest.mark.parametrize("is_all_reduce", [False, True])
 @pytest.mark.parametrize(("nan", "faulty"), [({1}, {1}), ({0, 1, 2}, set())], ids=["one device", "an overflow"])
-def test_nan_is_a_fault_only_if_another_machine_gets_none(nan: set[int], faulty: set[int], is_sum: bool) -> None:
-    entry, exchange = decide({machine: computed(EQUAL, [machine], is_sum=is_sum) for machine in EQUAL}, nan=nan)
+def test_nan_is_a_fault_only_if_another_machine_gets_none(nan: set[int], faulty: set[int], is_all_reduce: bool) -> None:
+    entry, exchange = decide(
+        {machine: computed(EQUAL, [machine], is_all_reduce=is_all_reduce) for machine in EQUAL}, nan=nan
+    )
     assert exchange.faulty == faulty
     assert set(entry.sources.values()) == EQUAL.keys() - faulty
 
@@ -152,9 +159,9 @@ def test_further_processes_do_not_outvote_the_first_one() -> None:
 
 @pytest.mark.parametrize("lacks_memory", [False, True])
 def test_a_secondary_computes_the_rows_of_its_first_process_only_if_that_lacks_memory(lacks_memory: bool) -> None:
-    sent, division = list[tuple[int, Message]](), {0: 4, 1: 4}
+    sent, shard_sizes = list[tuple[int, Message]](), {0: 4, 1: 4}
     leader = Leader(0, LeaderOptions(), lambda machine, message: sent.append((machine, message)))
     leader.follow(ShardingPlan({0: {0: 1.0, 1: 1.0}}))
-    leader.add(1, computed(division, [1]), 0.0)
+    leader.add(1, computed(shard_sizes, [1]), 0.0)
     leader.proceed({0: PeerStatus((1, 0), lacks_memory=lacks_memory), 1: PeerStatus((1, 0), is_secondary=True)}, 0.0)
-    assert sent == [(1, ComputeShards((1, 0), division, (1, 0)))] * lacks_memory
+    assert sent == [(1, ComputeShards((1, 0), shard_sizes, (1, 0)))] * lacks_memory

@@ -26,7 +26,7 @@ def results(position: Position, size: int = 10_000) -> LogEntry:
 
 
 def total(position: Position, size: int = 10_000) -> LogEntry:
-    return LogEntry(position, "sum", is_sum=True, data=bytes(size))
+    return LogEntry(position, "sum", is_all_reduce=True, data=bytes(size))
 
 
 def calls(first: int, last: int, size: int = 10_000) -> list[LogEntry]:

@@ -68,9 +68,9 @@ def test_a_message_survives_its_encoding(message: Message) -> None:
 
 def test_a_division_keeps_its_order() -> None:
     owners = random.Random(0).sample(range(40), 40)
-    entry = decode(encode(ENTRY._replace(division=dict.fromkeys(owners, 3), sources=dict.fromkeys(owners, 0))))
+    entry = decode(encode(ENTRY._replace(shard_sizes=dict.fromkeys(owners, 3), sources=dict.fromkeys(owners, 0))))
     assert isinstance(entry, m.LogEntry)
-    assert [*entry.division] == owners
+    assert [*entry.shard_sizes] == owners
 
 
 def test_the_entries_in_checkpoints_stay_readable() -> None:
@@ -78,7 +78,7 @@ def test_the_entries_in_checkpoints_stay_readable() -> None:
         "ffffffff6f0000000a6d0a020400120463616c6c1a390a089a9999999999b93f1210000000000000f03f00000000000000401a120a1000000000000008400000"
         "000000001040212d431cebe2361a3f22080a020002120206062a080a020002120200003001399a9999999999b93f419a9999999999c93f01000000610100000062"
     )
-    assert decode(entry) == ENTRY._replace(is_sum=True)
+    assert decode(entry) == ENTRY._replace(is_all_reduce=True)
     assert decode(bytes.fromhex("ffffffff060000005a040802100178")) == m.SharedValue(1, True, b"x")
 
 

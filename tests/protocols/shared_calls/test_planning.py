@@ -24,7 +24,7 @@ def plan(
     ready: Sequence[int] | None = None,
 ) -> ShardingPlan:
     statuses = {
-        slot: PeerStatus(costs={1: cost._replace(rate=rate, whole_seconds=cost.whole_seconds / rate)})
+        slot: PeerStatus(costs={1: cost._replace(rate=rate, replicated_seconds=cost.replicated_seconds / rate)})
         for slot, rate in enumerate(rates)
     }
     return make_plan(
@@ -33,11 +33,11 @@ def plan(
 
 
 def test_equal_machines_get_equal_shards() -> None:
-    assert shard_sizes_for(plan([1.0] * 4).teams[1], 120, 1) == {0: 30, 1: 30, 2: 30, 3: 30}
+    assert shard_sizes_for(plan([1.0] * 4).throughputs[1], 120, 1) == {0: 30, 1: 30, 2: 30, 3: 30}
 
 
 def test_a_machine_that_is_ten_times_slower_gets_a_tenth() -> None:
-    assert shard_sizes_for(plan([1.0, 1.0, 1.0, 0.1], COST._replace(rows=124)).teams[1], 124, 1) == {
+    assert shard_sizes_for(plan([1.0, 1.0, 1.0, 0.1], COST._replace(rows=124)).throughputs[1], 124, 1) == {
         0: 40,
         1: 40,
         2: 40,
@@ -46,7 +46,7 @@ def test_a_machine_that_is_ten_times_slower_gets_a_tenth() -> None:
 
 
 def test_a_slow_machine_gets_nothing_if_the_smallest_shard_would_delay_the_others() -> None:
-    assert plan([1.0, 1.0, 1.0, 0.1], COST._replace(min_rows=16)).teams[1].keys() == {0, 1, 2}
+    assert plan([1.0, 1.0, 1.0, 0.1], COST._replace(min_rows=16)).throughputs[1].keys() == {0, 1, 2}
 
 
 @pytest.mark.parametrize(
@@ -54,10 +54,10 @@ def test_a_slow_machine_gets_nothing_if_the_smallest_shard_would_delay_the_other
     [
         ([1.0, 1.0], COST, SLOW, "gradients"),
         ([1.0, 1.0], COST._replace(result_bytes=1e7), SLOW, "results"),
-        ([1.0, 1.0], COST._replace(whole_seconds=0.0015, gradient_bytes=0.0), FAST, "short"),
+        ([1.0, 1.0], COST._replace(replicated_seconds=0.0015, gradient_bytes=0.0), FAST, "short"),
         ([1.0, 1.0], COST, FAST._replace(delay={1: 0.1}), "short"),
         ([1.0, 1.0], COST._replace(min_rows=64), FAST, "rows"),
-        ([1.0, 1.0], COST._replace(shared_seconds=0.31, obstacle="waiting"), FAST, "waiting"),
+        ([1.0, 1.0], COST._replace(sharded_seconds=0.31, obstacle="waiting"), FAST, "waiting"),
         ([1.0, 0.05], COST, FAST, "slower"),
     ],
 )
@@ -79,13 +79,16 @@ def test_small_changes_of_the_speeds_leave_the_plan() -> None:
 
 @given(st.dictionaries(st.integers(0, 9), st.floats(0.01, 100), min_size=1), st.integers(1, 300), st.integers(1, 20))
 def test_the_shards_have_all_rows_and_none_is_too_small(speeds: dict[int, float], rows: int, min_rows: int) -> None:
-    division = shard_sizes_for(speeds, rows, min_rows)
-    assert sum(division.values()) == rows
-    assert min(division.values()) >= min(rows, min_rows)
+    shard_sizes = shard_sizes_for(speeds, rows, min_rows)
+    assert sum(shard_sizes.values()) == rows
+    assert min(shard_sizes.values()) >= min(rows, min_rows)
 
 
 def test_a_shard_grows_to_the_minimum_if_that_is_faster_than_one_machine_less() -> None:
-    assert shard_sizes_for(plan([1.0, 0.85], COST._replace(rows=32, min_rows=16)).teams[1], 32, 16) == {0: 16, 1: 16}
+    assert shard_sizes_for(plan([1.0, 0.85], COST._replace(rows=32, min_rows=16)).throughputs[1], 32, 16) == {
+        0: 16,
+        1: 16,
+    }
 
 
 @given(st.lists(st.floats(0.1, 10), min_size=3, max_size=3), st.integers(0, 20), st.integers(1, 12))

@@ -88,25 +88,25 @@ def shared_calls(cost: CallCost, num_calls: int, network: NetworkEstimate = FAST
     history = PlanHistory()
     plan, shared = ShardingPlan(), list[int]()
     for number in range(num_calls):
-        status = PeerStatus(costs={1: cost._replace(num_laps=5 + number, num_shared=5 + len(shared))})
+        status = PeerStatus(costs={1: cost._replace(num_iterations=5 + number, num_sharded=5 + len(shared))})
         plan = make_plan({0: status, 1: status}, [0, 1], network, plan, history)
-        shared += [number] * bool(plan.teams)
+        shared += [number] * bool(plan.throughputs)
     return shared
 
 
 def test_retries_that_take_twice_as_long_go_on_but_cost_little() -> None:
-    shared = shared_calls(COST._replace(shared_seconds=0.6), 2400)
+    shared = shared_calls(COST._replace(sharded_seconds=0.6), 2400)
     assert shared[0] < 8
     assert shared[-1] > 1800
     assert len(shared) < 0.015 * 2400
 
 
 def test_whole_calls_are_tried_again_within_one_percent_of_the_time() -> None:
-    assert 4 <= 1000 - len(shared_calls(COST._replace(shared_seconds=0.15), 1000)) <= 10
+    assert 4 <= 1000 - len(shared_calls(COST._replace(sharded_seconds=0.15), 1000)) <= 10
 
 
 def test_no_whole_call_is_tried_if_a_machine_lacks_the_memory() -> None:
-    assert len(shared_calls(COST._replace(shared_seconds=0.15, max_rows=60), 1000)) == 1000
+    assert len(shared_calls(COST._replace(sharded_seconds=0.15, max_rows=60), 1000)) == 1000
 
 
 @pytest.mark.slow

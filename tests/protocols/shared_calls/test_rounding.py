@@ -37,7 +37,7 @@ def test_only_a_slow_link_gets_8_bits(host: int, rate: float, delay: float, busy
     assert now < 1
     for slot in statuses:
         leader.add(
-            slot, ShardReport((5, 1), "sum", Fingerprint(), 1, {0: 32, 1: 32}, (slot,), SIZE, may_round=True), now
+            slot, ShardReport((5, 1), "sum", Fingerprint(), 1, {0: 32, 1: 32}, (slot,), SIZE, may_quantize=True), now
         )
     leader.proceed(statuses, now)
-    assert {"int8" in each.close for each in sent if isinstance(each, NewEntry) and each.close} == {rounds}
+    assert {"int8" in each.reduce_plan for each in sent if isinstance(each, NewEntry) and each.reduce_plan} == {rounds}

@@ -9,18 +9,18 @@ from grapevine.protocols.shared_calls import routes
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GroupOffer, GroupPlan, PeerStatus, Route, ShardReport
 
-CLOSE = AllReducePlan(512, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32")
+REDUCE_PLAN = AllReducePlan(512, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32")
 READY = GroupOffer("cpu", "a", "ready", number=256, size=2)
 HOSTS, ITEMS = {0: "a", 1: "a"}, (("key", "ff"),)
 
 
-def route_for(*offers: GroupOffer | None, close: AllReducePlan = CLOSE, num_hosts: int = 3) -> Route:
+def route_for(*offers: GroupOffer | None, reduce_plan: AllReducePlan = REDUCE_PLAN, num_hosts: int = 3) -> Route:
     received = {
         slot: ShardReport((2, 1), "sum", Fingerprint(), is_streamed=True, offer=offer)
         for slot, offer in enumerate(offers)
     }
-    route = routes.make_route(close, {slot: PeerStatus(host=slot % num_hosts) for slot in range(3)}, received)
-    assert routes.is_valid(route, close)
+    route = routes.make_route(reduce_plan, {slot: PeerStatus(host=slot % num_hosts) for slot in range(3)}, received)
+    assert routes.is_valid(route, reduce_plan)
     return route
 
 
@@ -39,7 +39,7 @@ def route_for(*offers: GroupOffer | None, close: AllReducePlan = CLOSE, num_host
 def test_the_plan_follows_from_the_offers(offer: GroupOffer | None, plan: GroupPlan | None) -> None:
     route = route_for(READY, offer)
     assert route.group == plan
-    assert routes.role_of(0, route, CLOSE) == ("group" if offer == READY else "vector")
+    assert routes.role_of(0, route, REDUCE_PLAN) == ("group" if offer == READY else "vector")
 
 
 def test_a_group_that_has_lost_a_member_is_replaced() -> None:
@@ -48,5 +48,5 @@ def test_a_group_that_has_lost_a_member_is_replaced() -> None:
 
 def test_one_host_a_slow_link_and_a_peer_without_rows_use_no_group() -> None:
     assert route_for(READY, READY, num_hosts=1).group is None
-    assert route_for(READY, READY, close=CLOSE._replace(wire="int8")).group is None
-    assert route_for(READY, READY, close=CLOSE._replace(receivers=(2,))).group is None
+    assert route_for(READY, READY, reduce_plan=REDUCE_PLAN._replace(wire="int8")).group is None
+    assert route_for(READY, READY, reduce_plan=REDUCE_PLAN._replace(receivers=(2,))).group is None

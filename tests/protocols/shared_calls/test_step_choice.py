@@ -14,7 +14,7 @@ from grapevine.script.shared_calls.profile.step_timer import StepMode, StepTimer
 from tests.protocols.shared_calls.test_planning import COST, FAST
 
 #: By its own times, sharding this call pays.
-PAYING = COST._replace(shared_seconds=0.2, is_in_step=True)
+PAYING = COST._replace(sharded_seconds=0.2, is_in_step=True)
 
 
 @dataclass
@@ -39,14 +39,15 @@ class Run:
     def lost_seconds(self, num_steps: int) -> float:
         history, plan, lost, missed = PlanHistory(), ShardingPlan(), 0.0, 0.0
         for number in range(num_steps):
-            way: StepMode = "sharded" if plan.teams else "replicated" if plan.is_worth else "alone"
+            way: StepMode = "sharded" if plan.throughputs else "replicated" if plan.is_worth_sharding else "alone"
             seconds = self.alone * {"sharded": self.sharded(number), "replicated": self.replicated, "alone": 1}[way]
             missed = missed + 1 if way == "alone" else max(missed - self.catching_up, 0)
             # The estimate of a sharded step is too high, as if the outer module's backward pass belonged to the inner ones.
             self.timer.add(StepTiming(way, seconds, 1.3 * self.alone if way == "sharded" else seconds))
             step = self.timer.cost(has_local_peers=True)
-            counts = {"num_laps": step.num_steps, "num_shared": step.num_sharded}
-            first = PeerStatus(costs={kind: cost._replace(**counts) for kind, cost in self.costs.items()}, step=step)  # type: ignore[arg-type]
+            counts = {"num_iterations": step.num_steps, "num_sharded": step.num_sharded}
+            costs = {signature_id: cost._replace(**counts) for signature_id, cost in self.costs.items()}  # type: ignore[arg-type]
+            first = PeerStatus(costs=costs, step=step)
             statuses = {0: first, 1: first._replace(is_secondary=True)}
             plan = make_plan(statuses, [0, 1] if missed < 3 else [0], FAST, plan, history)
             lost += seconds - self.alone
@@ -95,10 +96,10 @@ def test_sharding_must_beat_one_process_with_all_threads(sharded: float, way: St
 
 
 def test_the_times_of_the_calls_select_among_them() -> None:
-    run = Run(lambda _: 0.6, costs={1: PAYING, 2: PAYING._replace(shared_seconds=0.6)})
+    run = Run(lambda _: 0.6, costs={1: PAYING, 2: PAYING._replace(sharded_seconds=0.6)})
     run.lost_seconds(200)
-    assert all(1 in plan.teams for plan in run.plans[:100])
-    assert sum(2 in plan.teams for plan in run.plans) < 20
+    assert all(1 in plan.throughputs for plan in run.plans[:100])
+    assert sum(2 in plan.throughputs for plan in run.plans) < 20
 
 
 @pytest.mark.parametrize(
@@ -113,8 +114,8 @@ def test_further_processes_keep_running_only_for_long_evaluations(
     plan = make_plan(
         {0: status, 1: status._replace(is_secondary=is_local)}, [0, 1], FAST, ShardingPlan(), PlanHistory()
     )
-    assert bool(plan.teams) == is_sharded
-    assert plan.is_worth == (evaluation == 0.5)
+    assert bool(plan.throughputs) == is_sharded
+    assert plan.is_worth_sharding == (evaluation == 0.5)
 
 
 def test_evaluations_and_checks_do_not_count_as_slow_steps() -> None:

@@ -60,7 +60,7 @@ class Imagined(Communicator):
     @property
     def obstacles(self) -> list[str | None]:
         """Of each kind of call, beginning with the first one."""
-        return [kind.sharding_spec and kind.sharding_spec.obstacle for kind in self.profiler.signatures]
+        return [signature.sharding_spec and signature.sharding_spec.obstacle for signature in self.profiler.signatures]
 
     def lookup(self, position: Position, **_: Any) -> LogEntry | None:
         return None
@@ -72,10 +72,10 @@ class Imagined(Communicator):
         pass
 
     def gather(self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]]) -> LogEntry | None:
-        data = join([compute(shard, shards.division)[0] for shard in shards.division])
+        data = join([compute(shard, shards.shard_sizes)[0] for shard in shards.shard_sizes])
         self.num_divided += 1
-        sources = {shard: shard for shard in shards.division}
-        return LogEntry(shards.position, shards.name, None, shards.division, sources, data=data)
+        sources = {shard: shard for shard in shards.shard_sizes}
+        return LogEntry(shards.position, shards.name, None, shards.shard_sizes, sources, data=data)
 
     def veto(self, *_: Any) -> None:
         return None

@@ -35,7 +35,7 @@ def test_a_retry_replaces_the_earlier_times_and_a_single_small_batch_does_not() 
     run(call_timer, "whole", 3, 3)
     assert run(call_timer, "shared", 1, 1, 1, 1) == 1
     assert run(call_timer, "whole", 3, work=0.1) == 3
-    assert (call_timer.count, call_timer.num_shared) == (17, 14)
+    assert (call_timer.count, call_timer.num_sharded) == (17, 14)
 
 
 def test_shared_laps_count_although_whole_calls_interrupt_them() -> None:

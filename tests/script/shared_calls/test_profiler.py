@@ -115,10 +115,10 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
 def test_the_advice_is_for_the_largest_part_that_can_shrink(
     clock: SimpleNamespace, seconds: dict[str, float], plan: ShardingPlan, compressed: float, ending: str
 ) -> None:
-    gain, kind = Profiler(0), CallSignature(1, "Net", 0)
-    kind.sharding_spec = ShardingSpec("", uses_batch_statistics=True)
-    kind.compressed, kind.costs.trained_bytes = compressed, 10**8
-    gain.signatures = [kind]
+    gain, signature = Profiler(0), CallSignature(1, "Net", 0)
+    signature.sharding_spec = ShardingSpec("", uses_batch_statistics=True)
+    signature.compressed, signature.costs.trained_bytes = compressed, 10**8
+    gain.signatures = [signature]
     gain.begin()
     gain.handle_reply(DaemonReply(plan, num_machines=4))
     for account, each in seconds.items():
@@ -140,8 +140,8 @@ def test_every_limit_has_a_name_in_the_metrics() -> None:
 def test_latency_is_named_if_it_explains_the_time_on_the_link(
     clock: SimpleNamespace, round_trip: float, link_seconds: float, limit: str
 ) -> None:
-    gain, kind = Profiler(0), CallSignature(1, "Net", 0)
-    kind.costs.trained_bytes, gain.signatures = 400_000, [kind]
+    gain, signature = Profiler(0), CallSignature(1, "Net", 0)
+    signature.costs.trained_bytes, gain.signatures = 400_000, [signature]
     gain.begin()
     gain.handle_reply(DaemonReply(num_machines=2, round_trip=round_trip))
     with gain.breakdown.on("link gradients"):
@@ -153,19 +153,19 @@ def test_latency_is_named_if_it_explains_the_time_on_the_link(
     assert ("40 ms per round trip" in gain.reason()) == (limit == "latency")
 
 
-def started(*kinds: CallSignature, plan: ShardingPlan | None = None) -> Profiler:
+def started(*signatures: CallSignature, plan: ShardingPlan | None = None) -> Profiler:
     """Return the measurement of the first of two processes of a host."""
     gain = Profiler(0)
-    gain.signatures, gain.num_local = [*kinds], 2
+    gain.signatures, gain.num_local = [*signatures], 2
     gain.begin()
     gain.handle_reply(DaemonReply(plan or ShardingPlan(), num_machines=2))
     return gain
 
 
-def kind_of(number: int, label: str, obstacle: str = "") -> CallSignature:
-    kind = CallSignature(number, label, 0)
-    kind.sharding_spec, kind.costs.trained_bytes, kind.last_step = ShardingSpec(obstacle), 1000, 99
-    return kind
+def signature_of(number: int, label: str, obstacle: str = "") -> CallSignature:
+    signature = CallSignature(number, label, 0)
+    signature.sharding_spec, signature.costs.trained_bytes, signature.last_step = ShardingSpec(obstacle), 1000, 99
+    return signature
 
 
 def make_step(gain: Profiler, clock: SimpleNamespace, seconds: dict[str, float]) -> None:
@@ -181,7 +181,7 @@ def make_step(gain: Profiler, clock: SimpleNamespace, seconds: dict[str, float])
 def test_the_advice_names_the_outer_module_that_cannot_be_sharded(
     clock: SimpleNamespace, largest: str, loader: float, option: str
 ) -> None:
-    outer, inner = kind_of(1, "Detector", ARGUMENTS), kind_of(2, "Backbone")
+    outer, inner = signature_of(1, "Detector", ARGUMENTS), signature_of(2, "Backbone")
     gain = started(outer, inner, plan=ShardingPlan({}, {2: "short"}))
     with gain.calling(outer, 1), gain.calling(inner, 1):
         gain.add("loader", loader)
@@ -195,7 +195,7 @@ def test_the_advice_names_the_outer_module_that_cannot_be_sharded(
 def test_splitting_the_loader_is_advised_only_if_loading_is_slow(
     clock: SimpleNamespace, loader: float, is_advised: bool
 ) -> None:
-    gain = started(kind_of(1, "Net"))
+    gain = started(signature_of(1, "Net"))
     gain.add("loader", loader)
     gain.add("alone", 4)
     make_step(gain, clock, {"shards": 2, "script": 4})
@@ -215,7 +215,7 @@ def test_the_time_in_a_loader_is_measured(clock: SimpleNamespace, monkeypatch: p
 
 
 def test_a_negligible_part_is_not_named_as_the_cause(clock: SimpleNamespace) -> None:
-    gain = started(kind_of(1, "Net"), plan=ShardingPlan({}, {1: "rows"}))
+    gain = started(signature_of(1, "Net"), plan=ShardingPlan({}, {1: "rows"}))
     make_step(gain, clock, {"whole 1": 0.001, "script": 1})
     assert gain.reason().startswith("100% of the step time goes to data loading and other")
 
@@ -224,10 +224,10 @@ def test_a_negligible_part_is_not_named_as_the_cause(clock: SimpleNamespace) -> 
 def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
     clock: SimpleNamespace, link: float, cause: str
 ) -> None:
-    kind = kind_of(1, "Net")
-    kind.costs.work, kind.costs.efficiency, kind.costs.call_timer.paces["whole"] = 1, 0.5, 1.0
-    kind.costs.call_timer.sharded_accounts.update({"shards": 1.0, "link results": link})
-    gain = started(kind, plan=ShardingPlan({}, {1: "short"}))
+    signature = signature_of(1, "Net")
+    signature.costs.work, signature.costs.efficiency, signature.costs.call_timer.paces["whole"] = 1, 0.5, 1.0
+    signature.costs.call_timer.sharded_accounts.update({"shards": 1.0, "link results": link})
+    gain = started(signature, plan=ShardingPlan({}, {1: "short"}))
     make_step(gain, clock, {"whole 1": 1})
     assert cause in gain.reason()
 
@@ -236,7 +236,7 @@ def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
 def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
     clock: SimpleNamespace, capsys: pytest.CaptureFixture[str], step_seconds: float
 ) -> None:
-    gain, view = started(kind_of(1, "Net", ARGUMENTS)), DaemonReply(num_machines=2)
+    gain, view = started(signature_of(1, "Net", ARGUMENTS)), DaemonReply(num_machines=2)
     make_step(gain, clock, {"trials": 30})
     gain.handle_reply(view)
     assert not capsys.readouterr().err
@@ -250,7 +250,7 @@ def test_the_advice_comes_within_a_minute_and_leaves_out_the_first_step(
 
 @pytest.mark.parametrize(("obstacle", "advice"), [("", "a longer run"), (ARGUMENTS, "Net can't be sharded")])
 def test_a_longer_run_is_advised_only_for_a_shardable_model(clock: SimpleNamespace, obstacle: str, advice: str) -> None:
-    profiler = started(kind_of(1, "Net", obstacle))
+    profiler = started(signature_of(1, "Net", obstacle))
     make_step(profiler, clock, {"trials": 5, "whole 1": 3})
     assert advice in profiler.reason()
 
@@ -260,7 +260,7 @@ def test_the_diagnosis_does_not_compare_all_pairs_of_layers(clock: SimpleNamespa
     """It runs five times per second, and a detector has hundreds of call signatures."""
     compare = Mock(return_value=True)
     label = type("Label", (str,), {"__eq__": compare})("Conv")
-    signatures = [kind_of(number, label, ARGUMENTS) for number in range(1, 301)]
+    signatures = [signature_of(number, label, ARGUMENTS) for number in range(1, 301)]
     signatures[0].costs.trained_bytes = 10**8
     profiler = started(*signatures)
     make_step(profiler, clock, {account: 3})
@@ -271,7 +271,7 @@ def test_the_diagnosis_does_not_compare_all_pairs_of_layers(clock: SimpleNamespa
 def test_the_overhead_of_the_first_sharded_step_causes_no_advice(
     clock: SimpleNamespace, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    profiler = started(kind_of(1, "Net"))
+    profiler = started(signature_of(1, "Net"))
     for seconds in ({"whole 1": 30.0}, {"shards": 15.0, "sharing": 10.0}, *[{"shards": 15.0}] * 5):
         profiler.add("alone", 2 * seconds.get("shards", 0))
         make_step(profiler, clock, seconds)
@@ -280,8 +280,8 @@ def test_the_overhead_of_the_first_sharded_step_causes_no_advice(
 
 
 def test_the_share_counts_time_if_only_a_small_module_is_sharded(clock: SimpleNamespace) -> None:
-    outer, inner = kind_of(1, "Net", ARGUMENTS), kind_of(2, "Head")
-    gain, inner.costs.num_shared = started(outer, inner), 1
+    outer, inner = signature_of(1, "Net", ARGUMENTS), signature_of(2, "Head")
+    gain, inner.costs.num_sharded = started(outer, inner), 1
     gain.add_rows(500, 1000, is_training=True)
     gain.add_shard(inner, 0.5, 1.0)
     make_step(gain, clock, {"whole 1": 8, "shards": 1})
@@ -311,7 +311,7 @@ def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(
 def test_a_detector_with_unchecked_batches_gets_the_advice_of_its_failed_check(
     clock: SimpleNamespace, largest: str
 ) -> None:
-    first, later = kind_of(1, "Detector", ARGUMENTS), kind_of(2, "Detector", UNCHECKED)
+    first, later = signature_of(1, "Detector", ARGUMENTS), signature_of(2, "Detector", UNCHECKED)
     gain = started(first, later)
     first.last_step, gain.steps = 0, 99
     make_step(gain, clock, {"whole 1": 1, "whole 2": 1, largest: 3})

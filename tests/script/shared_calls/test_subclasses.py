@@ -190,7 +190,7 @@ def test_a_subclass_changes_the_number_of_a_kind_only_beside_a_plain_tensor() ->
             for each in classes:
                 model(torch.ones(ROWS, 2).as_subclass(each))
         communicator.link.close()
-        return [kind.number for kind in communicator.profiler.signatures]
+        return [signature.number for signature in communicator.profiler.signatures]
 
     assert numbers(Picture) == numbers(Tensor)
     assert len({*numbers(Tensor, Picture)}) == 2

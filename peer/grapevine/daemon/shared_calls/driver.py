@@ -146,9 +146,13 @@ class CallDriver:
     def parts(self) -> dict[int, float]:
         """Return each peer's fraction of the batch in the most expensive sharded forward pass."""
         costs = self.member.status.costs
-        teams = self.member.plan.teams
-        kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].whole_seconds, default=None)
-        return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
+        throughputs = self.member.plan.throughputs
+        measured = throughputs.keys() & costs.keys()
+        if not measured:
+            return {}
+        longest = max(measured, key=lambda signature_id: costs[signature_id].replicated_seconds)
+        rates = throughputs[longest]
+        return {slot: rate / sum(rates.values()) for slot, rate in rates.items()}
 
     # events
 
@@ -184,7 +188,7 @@ class CallDriver:
             return
         assert isinstance(ask, ScriptRequest)
         self.sums.leave_stream()
-        self.sums.dtype = torch.bfloat16 if ask.is_half else torch.float32
+        self.sums.dtype = torch.bfloat16 if ask.is_bfloat16 else torch.float32
         if ask.vector:
             self.sums.memory = take_bytes(ask.vector)
         if ask.saved:
@@ -247,10 +251,10 @@ class CallDriver:
     def _execute(self, action: Action) -> None:
         """Execute one action of the protocol, in the background if it could block."""
         match action:
-            case StartAllReduce(_, close, route, can_take_part=False):
-                self.sums.refuse(close, route)
-            case StartAllReduce(_, close, route):
-                self._spawn(self._reduce(action, self.sums.join(close, route)), "all-reduce a vector")
+            case StartAllReduce(_, reduce_plan, route, can_take_part=False):
+                self.sums.refuse(reduce_plan, route)
+            case StartAllReduce(_, reduce_plan, route):
+                self._spawn(self._reduce(action, self.sums.join(reduce_plan, route)), "all-reduce a vector")
             case DownloadState():
                 self._spawn(self._download(action), "fetch a state")
             case StateSaved(offer) if self.checkpoints is not None:
@@ -277,7 +281,7 @@ class CallDriver:
         self.member.peers.num_transfers += 1
         try:
             if host is not None:
-                await self.sums.all_reduce(host, reduce.position, reduce.close, reduce.route)
+                await self.sums.all_reduce(host, reduce.position, reduce.reduce_plan, reduce.route)
         except Exception:  # the script then computes the result itself
             log.exception("peer %d can't all-reduce a vector", self.member.slot)
         self.member.peers.num_transfers -= 1

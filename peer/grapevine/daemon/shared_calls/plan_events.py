@@ -43,7 +43,7 @@ class PlanEvents:
         if plan is before:
             return
         obstacles: set[str] = {*plan.obstacles.values()}
-        if plan.teams != before.teams:
+        if plan.throughputs != before.throughputs:
             self._obstacles = obstacles
         elif obstacles - self._obstacles:
             self._obstacles |= obstacles
@@ -59,11 +59,15 @@ class PlanEvents:
 def _describe(plan: ShardingPlan, costs: Mapping[int, CallCost]) -> str:
     """Describe how each call signature is sharded, or why it is replicated."""
     modes = dict.fromkeys(costs, "replicated (still being timed, or peers are not ready)")
-    modes |= {kind: f"replicated ({BOTTLENECKS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
-    for kind, team in plan.teams.items():
-        modes[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
+    modes |= {
+        signature_id: f"replicated ({BOTTLENECKS[obstacle]})" for signature_id, obstacle in plan.obstacles.items()
+    }
+    for signature_id, team in plan.throughputs.items():
+        modes[signature_id] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
     return (
-        "; ".join(f"{_describe_signature(costs.get(kind))}: {modes[kind]}" for kind in sorted(modes))
+        "; ".join(
+            f"{_describe_signature(costs.get(signature_id))}: {modes[signature_id]}" for signature_id in sorted(modes)
+        )
         or "all forward passes are replicated"
     )
 
@@ -72,7 +76,7 @@ def _describe_signature(cost: CallCost | None) -> str:
     """Describe a call signature by its module, batch size and measured times."""
     if cost is None:
         return "other forward passes"
-    times = {"replicated": cost.whole_seconds, "sharded": cost.shared_seconds}
+    times = {"replicated": cost.replicated_seconds, "sharded": cost.sharded_seconds}
     measured = "".join(f", {1000 * seconds:.0f} ms {mode}" for mode, seconds in times.items() if seconds)
     passes = "training passes" if cost.gradient_bytes else "forward passes"
     return f"{cost.label}, {passes} of {cost.rows} samples{measured}"

@@ -80,17 +80,17 @@ class CallReducer:
 
     # on every peer
 
-    def join(self, close: AllReducePlan, route: Route) -> HostReduce | None:
+    def join(self, reduce_plan: AllReducePlan, route: Route) -> HostReduce | None:
         """Begin an all-reduce. Return the argument for `all_reduce`, or None if the daemon has nothing to do or can't take part."""
-        role = role_of(self._slot, route, close)
-        size = close.size[0]
+        role = role_of(self._slot, route, reduce_plan)
+        size = reduce_plan.size[0]
         if role == "group":
             return None
         if self._stream is not None and self._stream.lacks(self._slot):  # the others have gone on without it
             self._stream.fail()
-        host = self._host_sum(close, route)
+        host = self._host_sum(reduce_plan, route)
         if host is None or (self._slot in host.senders and len(self._vector) < size):
-            self.refuse(close, route)
+            self.refuse(reduce_plan, route)
             if role:  # the script must get its role first
                 asyncio.get_running_loop().call_soon(self._writer.submit, self._report, StreamProgress(FAILED))
             return None
@@ -100,21 +100,21 @@ class CallReducer:
             host.fill(self._slot, self._vector, size)
         return host
 
-    async def all_reduce(self, host: HostReduce, position: Position, close: AllReducePlan, route: Route) -> None:
+    async def all_reduce(self, host: HostReduce, position: Position, reduce_plan: AllReducePlan, route: Route) -> None:
         """Run an all-reduce to its end, and buffer the result unless it was streamed. After a failure, there is no result."""
-        role = role_of(self._slot, route, close)
-        size = close.size[0]
+        role = role_of(self._slot, route, reduce_plan)
+        size = reduce_plan.size[0]
         try:
-            if route.gates[self._slot] == self._slot:
-                await self._run_as_node_leader(host, close, route)
+            if route.node_leaders[self._slot] == self._slot:
+                await self._run_as_node_leader(host, reduce_plan, route)
             result = await asyncio.shield(host.result)
         finally:
-            if role or self._slot in (*host.senders, route.gates[self._slot]):
+            if role or self._slot in (*host.senders, route.node_leaders[self._slot]):
                 host.fail()
         buffered_bytes = sum(buffered.nbytes for buffered, _ in self._buffered.values())
-        node_leader = self._neighbors().get(route.gates[self._slot])
+        node_leader = self._neighbors().get(route.node_leaders[self._slot])
         # If the node leader no longer has this all-reduce, its buffer was already reused.
-        is_valid = node_leader is None or node_leader._sums.get(close.step) is host
+        is_valid = node_leader is None or node_leader._sums.get(reduce_plan.step) is host
         has_room = not buffered_bytes or buffered_bytes + 4 * size <= MAX_KEPT_BYTES
         if result is not None and is_valid and not role and has_room:
             self._buffered[position] = result
@@ -167,40 +167,42 @@ class CallReducer:
         if stream is not None:
             stream.fail()
 
-    def refuse(self, close: AllReducePlan, route: Route) -> None:
+    def refuse(self, reduce_plan: AllReducePlan, route: Route) -> None:
         """Decline an all-reduce, so that peers that depend on this one fail immediately instead of timing out."""
-        self._transport.advance(ExchangeKey(close.step + 2, 0))
-        is_needed = self._slot in close.owners or route.gates[self._slot] == self._slot
-        if is_needed and (host := self._host_sum(close, route)) is not None:
+        self._transport.advance(ExchangeKey(reduce_plan.step + 2, 0))
+        is_needed = self._slot in reduce_plan.owners or route.node_leaders[self._slot] == self._slot
+        if is_needed and (host := self._host_sum(reduce_plan, route)) is not None:
             host.fail()
 
-    def _host_sum(self, close: AllReducePlan, route: Route) -> HostReduce | None:
+    def _host_sum(self, reduce_plan: AllReducePlan, route: Route) -> HostReduce | None:
         """Return this host's local reduction for an all-reduce, creating it if needed. Return None if the node leader left."""
-        if (node_leader := self._neighbors().get(route.gates[self._slot])) is None:
+        if (node_leader := self._neighbors().get(route.node_leaders[self._slot])) is None:
             return None
-        if close.step not in node_leader._sums:
-            grace = max(close.grace, MIN_LATE_SECONDS) if route.is_streamed else DECISION_SECONDS
-            node_leader._sums[close.step] = host = HostReduce(
-                senders_of(node_leader._slot, route, close), close.size[0], grace
+        if reduce_plan.step not in node_leader._sums:
+            grace = max(reduce_plan.grace, MIN_LATE_SECONDS) if route.is_streamed else DECISION_SECONDS
+            node_leader._sums[reduce_plan.step] = host = HostReduce(
+                senders_of(node_leader._slot, route, reduce_plan), reduce_plan.size[0], grace
             )
-            host.on_failure = lambda: node_leader._transport.advance(ExchangeKey(close.step + 2, 0))
+            host.on_failure = lambda: node_leader._transport.advance(ExchangeKey(reduce_plan.step + 2, 0))
             if len(node_leader._sums) > MAX_SUMS:
                 del node_leader._sums[next(iter(node_leader._sums))]
-        return node_leader._sums[close.step]
+        return node_leader._sums[reduce_plan.step]
 
     # on the node leader
 
-    async def _run_as_node_leader(self, host: HostReduce, close: AllReducePlan, route: Route) -> None:
+    async def _run_as_node_leader(self, host: HostReduce, reduce_plan: AllReducePlan, route: Route) -> None:
         """Reduce the vectors of this host, all-reduce them with any other hosts, and publish the result to the local peers."""
-        size = close.size[0]
-        between = between_node_leaders(route, close)
-        host.begin(time_limit(4 * size) + 10 * close.grace)
+        size = reduce_plan.size[0]
+        between = between_node_leaders(route, reduce_plan)
+        host.begin(time_limit(4 * size) + 10 * reduce_plan.grace)
         if self._lock.locked():
             # An earlier all-reduce may have failed elsewhere, or be waiting for a dropped peer. Don't wait for its long timeout.
-            seconds = OVERTAKEN_SECONDS + close.grace if self._contributors <= {*close.owners} else 0.0
-            asyncio.get_running_loop().call_later(seconds, self._transport.advance, ExchangeKey(close.step + 1, 0))
+            seconds = OVERTAKEN_SECONDS + reduce_plan.grace if self._contributors <= {*reduce_plan.owners} else 0.0
+            asyncio.get_running_loop().call_later(
+                seconds, self._transport.advance, ExchangeKey(reduce_plan.step + 1, 0)
+            )
         async with self._lock:
-            self._contributors = {*close.owners}
+            self._contributors = {*reduce_plan.owners}
             await self._recycle_buffer()
             try:
                 if len(between.weights) + len(between.receivers) > 1:

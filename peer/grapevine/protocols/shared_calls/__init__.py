@@ -12,6 +12,6 @@ Any peer can compute any entry by itself, so no step needs a quorum. A lost lead
 Fingerprints detect peers whose weights or data diverged (fingerprints.py).
 
 This package uses no clock, socket or thread. A driver (daemon/shared_calls) passes in messages and the time, and sends the resulting
-messages. A `slot` is a peer id, and a `kind` is the id of a call signature: a module with similar inputs. `close` is the leader's
-`AllReducePlan`, and `is_up_to_date` means that a peer's weights are current, so it is not fast-forwarding.
+messages. A `slot` is a peer id, and a `signature_id` identifies a call signature: a module with similar inputs. `is_up_to_date`
+means that a peer's weights are current, so it is not fast-forwarding.
 """

@@ -27,9 +27,9 @@ class ShardingAgreement:
         self._agreed_signatures: set[int] = set()  # the call signatures that all peers are known to shard
         self._decisions: deque[Replicate] = deque(maxlen=NUM_KEPT)
 
-    def keep(self, kinds: Collection[int]) -> None:
+    def keep(self, signature_ids: Collection[int]) -> None:
         """Forget the agreements for all call signatures except these, which the new plan still shards."""
-        self._agreed_signatures.intersection_update(kinds)
+        self._agreed_signatures.intersection_update(signature_ids)
 
     def veto(self, received: Mapping[int, ShardReport], statuses: Mapping[int, PeerStatus]) -> Replicate | None:
         """Return a decision to replicate if a peer can't shard the forward pass or is already past it."""
@@ -38,14 +38,14 @@ class ShardingAgreement:
         for earlier in self._decisions:
             if earlier.position == call.position:
                 return earlier
-        obstacles = [each.obstacle for each in received.values() if not each.division]
+        obstacles = [each.obstacle for each in received.values() if not each.shard_sizes]
         if obstacles or any(each.position > call.position for each in _absent(received, statuses).values()):
             return self._remember(Replicate(call.position, max(obstacles, default="")))
         return None
 
     def awaited(self, received: Mapping[int, ShardReport], statuses: Mapping[int, PeerStatus]) -> set[int]:
         """Return the peers to wait for, because they may not have the plan for this forward pass yet."""
-        if (call := _forward_pass_report(received)) is None or call.kind in self._agreed_signatures:
+        if (call := _forward_pass_report(received)) is None or call.signature_id in self._agreed_signatures:
             return set()
         return {slot for slot, each in _absent(received, statuses).items() if each.is_near and each.position > START}
 
@@ -55,8 +55,8 @@ class ShardingAgreement:
         """Stop waiting. Return a decision to replicate if an absent peer may follow a newer plan that does not shard this pass."""
         if (call := _forward_pass_report(received)) is None:
             return None
-        if call.kind in plan.teams:
-            self._agreed_signatures.add(call.kind)
+        if call.signature_id in plan.throughputs:
+            self._agreed_signatures.add(call.signature_id)
             return None
         return self._remember(Replicate(call.position)) if _absent(received, statuses) else None
 

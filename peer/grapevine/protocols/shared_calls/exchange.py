@@ -100,7 +100,7 @@ class ShardCollector:
         """Return the peers whose shards are missing."""
         if self._reference is not None:
             return set(self._due_at)
-        return {owner for each in self.received.values() for owner in each.division} - self.received.keys()
+        return {owner for each in self.received.values() for owner in each.shard_sizes} - self.received.keys()
 
     def give_up(self, peer: int) -> None:
         """Mark a peer as late, and stop waiting for it."""
@@ -122,29 +122,29 @@ class ShardCollector:
             if self.received:
                 yield from self.assign(statuses, now)
             return
-        division = reference.division
+        shard_sizes = reference.shard_sizes
         self._assigned = {
             shard: peer
             for peer in sorted(eligible, key=lambda peer: len(self.received[peer].shards))
-            if self.received[peer].division == division
+            if self.received[peer].shard_sizes == shard_sizes
             for shard in self.received[peer].shards
         }
         if reference.size:  # a peer sends the sum of its shards, which can only be used entirely
             self._drop_overlapping()
-        for shard in sorted(division.keys() - self._assigned.keys(), key=division.__getitem__, reverse=True):
-            self._assigned[shard] = min(eligible, key=lambda peer: self._rank(peer, shard, division))
+        for shard in sorted(shard_sizes.keys() - self._assigned.keys(), key=shard_sizes.__getitem__, reverse=True):
+            self._assigned[shard] = min(eligible, key=lambda peer: self._rank(peer, shard, shard_sizes))
         for peer in eligible:
             shards = self._shards_of(peer)
             report = self.received[peer]
-            has_all = report.division == division and set(shards) <= set(report.shards)
+            has_all = report.shard_sizes == shard_sizes and set(shards) <= set(report.shards)
             has_surplus = bool(reference.size) and len(shards) != len(report.shards)
             is_done = has_all and not has_surplus
             if shards and not is_done:
-                ratio = sum(division[shard] for shard in shards) / max(division.get(peer, 0), 1)
+                ratio = sum(shard_sizes[shard] for shard in shards) / max(shard_sizes.get(peer, 0), 1)
                 self._due_at[peer] = (
                     now + IDLE_SECONDS + 2 * IDLE_FACTOR * ratio * max(self.seconds, self._usual_seconds)
                 )
-                yield peer, ComputeShards(reference.position, division, shards)
+                yield peer, ComputeShards(reference.position, shard_sizes, shards)
 
     def _shards_of(self, peer: int) -> tuple[int, ...]:
         return tuple(shard for shard, assigned in self._assigned.items() if assigned == peer)
@@ -156,13 +156,13 @@ class ShardCollector:
                 for shard in shards:
                     del self._assigned[shard]
 
-    def _rank(self, peer: int, shard: int, division: ShardSizes) -> tuple[bool, bool, float]:
+    def _rank(self, peer: int, shard: int, shard_sizes: ShardSizes) -> tuple[bool, bool, float]:
         """Return the sort key for choosing a shard's worker: punctual peers first, then its owner, then the earliest finisher.
 
         The size of a peer's own shard serves as an estimate of its speed.
         """
-        samples = sum(division[each] for each in self._shards_of(peer) if each not in self.received[peer].shards)
-        return peer in self.late, peer != shard, (samples + division[shard]) / max(division.get(peer, 0), 0.1)
+        samples = sum(shard_sizes[each] for each in self._shards_of(peer) if each not in self.received[peer].shards)
+        return peer in self.late, peer != shard, (samples + shard_sizes[shard]) / max(shard_sizes.get(peer, 0), 0.1)
 
     def _majority(self, statuses: Mapping[int, PeerStatus]) -> ShardReport:
         """Return a report that most peers agree with.
@@ -211,7 +211,7 @@ class ShardCollector:
         """
         reference = self._reference
         assert reference is not None
-        sources = {shard: self._assigned[shard] for shard in reference.division}
+        sources = {shard: self._assigned[shard] for shard in reference.shard_sizes}
         used = [self.received[peer] for peer in sorted(set(sources.values()))]
         suspect = self._suspect
         if suspect is not None and suspect not in sources.values() and all(each.is_finite for each in used):
@@ -223,25 +223,29 @@ class ShardCollector:
         elif 4 * reference.size <= SMALL_BYTES:
             with np.errstate(all="ignore"):
                 data = np.sum([np.frombuffer(each.data, np.float32) for each in used], axis=0).tobytes()
-        position, name, fingerprint, _, division, *_ = reference
-        return LogEntry(position, name, fingerprint, division, sources, bool(reference.size), 0.0, gap, data)
+        position, name, fingerprint, _, shard_sizes, *_ = reference
+        return LogEntry(position, name, fingerprint, shard_sizes, sources, bool(reference.size), 0.0, gap, data)
 
 
 def _agree(one: ShardReport, other: ShardReport) -> bool:
     """Return whether two reports describe the same operation, with matching fingerprints."""
-    vectors = ((each.name, each.size, each.is_streamed, each.num_exact, each.is_half) for each in (one, other))
+    vectors = ((each.name, each.size, each.is_streamed, each.num_exact, each.is_bfloat16) for each in (one, other))
     return len({*vectors}) == 1 and not one.fingerprint.difference(other.fingerprint)
 
 
 def is_valid(shards: ShardReport) -> bool:
     """Return whether the fields of a report are consistent."""
-    if not (set(shards.shards) <= shards.division.keys() and all(samples > 0 for samples in shards.division.values())):
+    if not (
+        set(shards.shards) <= shards.shard_sizes.keys() and all(samples > 0 for samples in shards.shard_sizes.values())
+    ):
         return False
     if not 0 <= shards.num_exact <= shards.size or (shards.is_streamed and 4 * shards.size <= SMALL_BYTES):
         return False
     if shards.size:
         is_inline = shards.shards and 4 * shards.size <= SMALL_BYTES
-        return bool(shards.division) and shards.size > 0 and len(shards.data) == (4 * shards.size if is_inline else 0)
+        return (
+            bool(shards.shard_sizes) and shards.size > 0 and len(shards.data) == (4 * shards.size if is_inline else 0)
+        )
     try:
         return len(split(shards.data)) == len(shards.shards)
     except ValueError:

@@ -60,11 +60,11 @@ class LeaderOptions(NamedTuple):
 
     Attributes:
         min_machines: How many peers must reach the first training pass before training starts.
-        may_round: Whether gradients may be quantized to int8.
+        may_quantize: Whether gradients may be quantized to int8.
     """
 
     min_machines: int = 1
-    may_round: bool = True
+    may_quantize: bool = True
 
 
 class _Punctuality:
@@ -125,7 +125,7 @@ class Leader:
         if any(shards.position == position for position, _ in self._committed):
             return
         if shards.position not in self._open and len(self._open) < MAX_OPEN:
-            usual = self._usual_seconds.get((shards.kind, bool(shards.size)), FIRST_SECONDS)
+            usual = self._usual_seconds.get((shards.signature_id, bool(shards.size)), FIRST_SECONDS)
             self._open[shards.position] = ShardCollector(usual, now)
         for position, collector in self._open.items():
             if position == shards.position:
@@ -182,7 +182,7 @@ class Leader:
         deadlines = {
             peer: collector.deadline(peer, self._extra_seconds(peer, statuses[peer], peer in joining))
             for peer in (collector.awaited() | joining) & eligible
-            if (statuses[peer].is_up_to_date and not statuses[peer].is_resting) or peer in collector.received
+            if (statuses[peer].is_up_to_date and not statuses[peer].is_idle) or peer in collector.received
         }
         waiting = {peer: deadline for peer, deadline in deadlines.items() if now < deadline}
         if waiting:
@@ -238,7 +238,7 @@ class Leader:
 
     def _commit(self, collector: ShardCollector, statuses: Mapping[int, PeerStatus], now: float) -> None:
         """Build the entry from the collected shards, penalize stragglers, and broadcast the entry."""
-        previous_at = self._committed[-1][1] if self.plan.teams and self._committed else collector.opened_at
+        previous_at = self._committed[-1][1] if self.plan.throughputs and self._committed else collector.opened_at
         entry = collector.entry(now - previous_at)
         last = self._committed[-1][0] if self._committed else None
         were_all_on_time = all(self._punctuality_of(peer).on_time == last for peer in collector.received)
@@ -256,20 +256,21 @@ class Leader:
             self._announce(
                 f"peer {peer} computed NaN where another peer did not, so its shard was recomputed", statuses
             )
-        close = None
+        reduce_plan = None
         if entry.sources:
             used = collector.received[next(iter(entry.sources.values()))]
-            key = used.kind, entry.is_sum
+            key = used.signature_id, entry.is_all_reduce
             self._usual_seconds[key] = max(collector.seconds, 0.8 * self._usual_seconds.get(key, 0.0))
             if 4 * used.size > SMALL_BYTES:
-                close = self._plan_all_reduce(entry, collector, statuses)
-                if obstacle := group_obstacle(close, collector.received):
+                reduce_plan = self._plan_all_reduce(entry, collector, statuses)
+                if obstacle := group_obstacle(reduce_plan, collector.received):
                     self._announce(f"--trusted-network has no effect, because {obstacle}", statuses)
             if collector.has_divergence:
                 self._send(min(entry.sources.values()), BroadcastWeights(entry.position))
         is_steady = were_all_on_time and not (collector.late or collector.was_delayed)
         busy = max(each.busy for each in collector.received.values()) if is_steady else None
-        result = NewEntry(close, close and make_route(close, statuses, collector.received), encode(entry), busy)
+        route = reduce_plan and make_route(reduce_plan, statuses, collector.received)
+        result = NewEntry(reduce_plan, route, encode(entry), busy)
         # The order matters. A straggler must get this entry before a plan that stops sharding the pass. The other peers need that plan
         # before they continue to their next pass.
         for peer in sorted(statuses.keys() - collector.received.keys()):
@@ -292,7 +293,7 @@ class Leader:
         first = used[0]
         rate = self._probing.rate(statuses)
         is_slow = first.size >= MIN_QUANTIZED and is_bottleneck(4 * first.size / rate, collector.seconds)
-        quantizes = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
+        quantizes = is_slow and self.options.may_quantize and all(each.may_quantize and each.is_finite for each in used)
         if quantizes and not first.are_factors:
             self._announce(QUANTIZATION_NOTICE, statuses)
         self._contributors.update(entry.sources.values())
@@ -302,8 +303,8 @@ class Leader:
             weights,
             tuple(sorted(set(receivers) - weights.keys())),
             (first.size, first.num_exact),
-            "factors" if first.are_factors else "int8" if quantizes else "bf16" if first.is_half else "fp32",
-            str(first.kind),
+            "factors" if first.are_factors else "int8" if quantizes else "bf16" if first.is_bfloat16 else "fp32",
+            str(first.signature_id),
             (GRACE if first.is_streamed else 0.3) * collector.seconds,
         )
 
@@ -329,7 +330,7 @@ class Leader:
             self._request_probe(now)
         # In an all-reduce among n hosts, each sends 2 (n - 1) / n vectors.
         rate = self._probing.rate(running) / max(2 - 2 / max(len(first_of_host), 1), 1.0)
-        gradient_rate = rate * (4 if self.options.may_round and largest >= 4 * MIN_QUANTIZED else 1)
+        gradient_rate = rate * (4 if self.options.may_quantize and largest >= 4 * MIN_QUANTIZED else 1)
         network = NetworkEstimate({slot: status.delay for slot, status in running.items()}, rate, gradient_rate)
         ready = [
             slot
@@ -342,10 +343,10 @@ class Leader:
             self._began_at = min(self._began_at, now)
         warm_up_passes = FEW_CALLS if now > self._began_at + FEW_SECONDS else FIRST_CALLS
         if position < (warm_up_passes,):
-            plan = plan._replace(is_worth=True)
-        self._agreement.keep(plan.teams)
-        if plan != self.plan and not plan.teams:
-            for peer in {slot for team in self.plan.teams.values() for slot in team}:
+            plan = plan._replace(is_worth_sharding=True)
+        self._agreement.keep(plan.throughputs)
+        if plan != self.plan and not plan.throughputs:
+            for peer in {slot for team in self.plan.throughputs.values() for slot in team}:
                 self._punctuality_of(peer).on_time = ()
         if plan != self.plan or now >= self._planned_at + PLAN_SECONDS:
             self.plan = plan
@@ -356,15 +357,15 @@ class Leader:
     def _is_ready(self, peer: int, status: PeerStatus, now: float) -> bool:
         """Return whether a peer can be given shards. If others are already sharding, it must first report in time without a shard."""
         punctuality = self._punctuality_of(peer)
-        if not status.position or status.is_resting or now < punctuality.paused_until:
+        if not status.position or status.is_idle or now < punctuality.paused_until:
             return False
         is_sharding = (
-            bool(self.plan.teams and self._committed)
+            bool(self.plan.throughputs and self._committed)
             and now < self._committed[-1][1] + 2 * max(self._usual_seconds.values(), default=0) + 1
         )
-        if status.holds or not status.is_up_to_date:
-            return status.holds
-        is_in_team = status.is_near and any(peer in team for team in self.plan.teams.values())
+        if status.blocks_others or not status.is_up_to_date:
+            return status.blocks_others
+        is_in_team = status.is_near and any(peer in team for team in self.plan.throughputs.values())
         is_recent = (
             bool(self._committed) and punctuality.on_time >= self._committed[max(len(self._committed) - 3, 0)][0]
         )
@@ -381,5 +382,5 @@ def _required_peers(statuses: Mapping[int, PeerStatus]) -> set[int]:
     return {
         slot
         for slot, status in statuses.items()
-        if (status.holds and not status.is_resting) or (primaries == {slot} and status.is_up_to_date)
+        if (status.blocks_others and not status.is_idle) or (primaries == {slot} and status.is_up_to_date)
     }

@@ -68,13 +68,13 @@ class StartAllReduce(NamedTuple):
 
     Attributes:
         position: The position of the all-reduce.
-        close: Its participants and wire format.
+        reduce_plan: Its participants and wire format.
         route: How the vectors move within and between hosts.
         can_take_part: If False, the driver must refuse the all-reduce, because the script moved on or the decision is a duplicate.
     """
 
     position: Position
-    close: AllReducePlan
+    reduce_plan: AllReducePlan
     route: Route
     can_take_part: bool
 
@@ -192,7 +192,9 @@ class Member:
                     request.fact = message
                 case StateOffer():
                     self._offer_state(message)
-                case Notice() | FingerprintReport() if not (isinstance(message, FingerprintReport) and self.plan.teams):
+                case Notice() | FingerprintReport() if not (
+                    isinstance(message, FingerprintReport) and self.plan.throughputs
+                ):
                     self.outbox += [(peer, message) for peer in self.peers.links]
         if ask.is_up_to_date:
             self._replica.advance_to(ask.position)
@@ -203,8 +205,10 @@ class Member:
     def _may_change_plan(self, costs: dict[int, CallCost]) -> bool:
         """Return whether a call signature is missing from the plan, or is sharded although that is slower."""
         return any(
-            cost.shared_seconds > cost.whole_seconds if kind in self.plan.teams else kind not in self.plan.obstacles
-            for kind, cost in costs.items()
+            cost.sharded_seconds > cost.replicated_seconds
+            if signature_id in self.plan.throughputs
+            else signature_id not in self.plan.obstacles
+            for signature_id, cost in costs.items()
             if cost.rate
         )
 
@@ -293,8 +297,8 @@ class Member:
             case ShardReport() if is_valid(message):
                 self.peers.record_position(peer, message.position)
                 self.leader.add(peer, message, now)
-            case ComputeShards(position, division, shards) if (
-                set(shards) <= division.keys() and min(division.values()) > 0
+            case ComputeShards(position, shard_sizes, shards) if (
+                set(shards) <= shard_sizes.keys() and min(shard_sizes.values()) > 0
             ):
                 if request.waits_for(position):
                     request.compute = message
@@ -309,10 +313,12 @@ class Member:
             case NewEntry(None, None, data) if isinstance(entry := decode(data), LogEntry):
                 self.log.add(entry, data)
                 self._busy = message.busy
-            case NewEntry(AllReducePlan() as close, Route() as route, data) if routes.is_valid(route, close):
+            case NewEntry(AllReducePlan() as reduce_plan, Route() as route, data) if routes.is_valid(
+                route, reduce_plan
+            ):
                 self._busy = message.busy
-                self._receive_all_reduce(data, close, route)
-            case ShardingPlan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
+                self._receive_all_reduce(data, reduce_plan, route)
+            case ShardingPlan() if all(team and min(team.values()) > 0 for team in message.throughputs.values()):
                 if peer == self.peers.leader(now):
                     self.plan = message
             case FetchEntries(after):
@@ -340,18 +346,18 @@ class Member:
             case _:
                 raise ValueError("invalid message")
 
-    def _receive_all_reduce(self, encoded: bytes, close: AllReducePlan, route: Route) -> None:
+    def _receive_all_reduce(self, encoded: bytes, reduce_plan: AllReducePlan, route: Route) -> None:
         """Log the entry of a large all-reduce. If this peer is a participant, make the driver start or refuse it."""
         entry = decode(encoded)
         if not isinstance(entry, LogEntry):
             raise ValueError("invalid message")
         is_new = entry.position not in self.log
         self.log.add(entry, encoded)
-        if self.slot not in route.gates:
+        if self.slot not in route.node_leaders:
             return
-        self._replica.serial = max(self._replica.serial, close.step)
+        self._replica.serial = max(self._replica.serial, reduce_plan.step)
         request = self._request
-        role = routes.role_of(self.slot, route, close)
+        role = routes.role_of(self.slot, route, reduce_plan)
         can_take_part = is_new and request.has_shards_of(self.slot, entry)
         if route.group is not None and (request.shards is None or request.shards.offer is None):
             can_take_part = False
@@ -362,7 +368,7 @@ class Member:
             request.group = route.group
         elif can_take_part:
             self._reducing.add(entry.position)
-        self.actions.append(StartAllReduce(entry.position, close, route, can_take_part))
+        self.actions.append(StartAllReduce(entry.position, reduce_plan, route, can_take_part))
 
     def _warn_if_diverged(self, peer: int, mark: FingerprintReport) -> None:
         """Warn if another peer ran a replicated pass with different inputs or optimizer settings.
@@ -370,7 +376,7 @@ class Member:
         Only the first input is compared, because the others can be model outputs that drifted.
         """
         entry = self.log.get(mark.position)
-        if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._diverged:
+        if entry is None or entry.fingerprint is None or self.plan.throughputs or peer in self._diverged:
             return
         own, other = (
             each._replace(weights=(), inputs=each.inputs[:1]) for each in (entry.fingerprint, mark.fingerprint)
@@ -416,10 +422,10 @@ class Member:
             frontier=replica.frontier if self._is_needed or not status.is_secondary else (),
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
-            is_resting=self.is_resting,
+            is_idle=self.is_idle,
             is_copying=transfer.is_busy,
             is_resuming=transfer.stored is not None,
-            holds=now < transfer.holds_until,
+            blocks_others=now < transfer.holds_until,
             released=transfer.released(status, self.peers.reliable(now)),
             delay=self.peers.delay,
         )
@@ -430,10 +436,10 @@ class Member:
     def _proceed(self, now: float) -> None:
         """Advance the protocol after an event: send what is due, run the leader role, and reply to the script if possible."""
         self.peers.discount_pause(now)
-        is_resting = self.is_resting
-        if is_resting:
+        is_idle = self.is_idle
+        if is_idle:
             self._request.was_idle = True
-        is_due = now >= self._publisher.due_at or is_resting != self.status.is_resting
+        is_due = now >= self._publisher.due_at or is_idle != self.status.is_idle
         if is_due:
             self._publish_status(now)
         others = self.peers.live(now)
@@ -508,7 +514,7 @@ class Member:
             return WaitReason.SUM
         if request.role or self._stop_reason(others):
             return WaitReason.NOTHING
-        is_held = self._transfer.donor is not None or self.is_resting
+        is_held = self._transfer.donor is not None or self.is_idle
         return WaitReason.HOLD if is_held and goal not in (WaitReason.FACT, WaitReason.RELEASE) else goal
 
     def _can_reply(self, others: dict[int, PeerStatus], now: float) -> bool:
@@ -539,7 +545,7 @@ class Member:
 
     def _has_team(self, now: float) -> bool:
         """Return whether the peer that is low on memory now has a shard, or the wait for that timed out."""
-        has_shard = any(self._request.low_memory_receiver in team for team in self.plan.teams.values())
+        has_shard = any(self._request.low_memory_receiver in team for team in self.plan.throughputs.values())
         return has_shard or now > self._request.at + TEAM_SECONDS
 
     def _has_result(self) -> bool:
@@ -564,13 +570,13 @@ class Member:
         return have_ended or now > self._request.at + DONOR_SECONDS
 
     @property
-    def is_resting(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether this is a secondary that is kept idle, because it would only take CPU time from the primary.
 
         It first completes any entry that it sent a report for.
         """
         is_held = self._request.is_open and self._request.shards is None and not self.status.has_ended
-        is_useless = not self.plan.is_worth and self.status.position > START and is_held
+        is_useless = not self.plan.is_worth_sharding and self.status.position > START and is_held
         return self.status.is_secondary and is_useless and not self._is_needed
 
     @property
@@ -589,13 +595,13 @@ class Member:
         status = self.status
         if self._replica.is_lost:
             return "forgotten"
-        is_idle = (
+        is_inactive = (
             status.is_secondary
             and not status.has_ended
-            and (self.is_resting or not (status.is_up_to_date and status.is_near))
+            and (self.is_idle or not (status.is_up_to_date and status.is_near))
         )
         have_ended = self.peers.has_met_primary and all(each.has_ended or each.is_secondary for each in others.values())
-        return "needless" if is_idle and have_ended else ""
+        return "needless" if is_inactive and have_ended else ""
 
     def _reply(self, others: dict[int, PeerStatus]) -> None:
         """Answer the pending request with the next log entries, the plan and the state of the cluster."""
@@ -633,15 +639,19 @@ class Member:
             number=request.ask.number,
             stop=stop,
             was_idle=request.was_idle,
-            is_alone=all(each.is_resting and each.position[:1] < request.ask.position[:1] for each in others.values()),
+            is_alone=all(each.is_idle and each.position[:1] < request.ask.position[:1] for each in others.values()),
             round_trip=self.peers.round_trip,
             data=join([*entries, *(encode(each) for each in messages if each is not None)]),
         )
-        if self.status.is_up_to_date and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
+        if (
+            self.status.is_up_to_date
+            and request.ask.signature_id is not None
+            and request.ask.signature_id not in self.plan.throughputs
+        ):
             # The script will replicate this pass. Report it as passed, so that a peer with a slightly newer plan does not wait.
             self.status = self.status._replace(position=(*request.ask.position, 0))
-        is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
-        self.actions.append(ReplyToScript(view, request.ask.position if is_sum else None))
+        is_all_reduce = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
+        self.actions.append(ReplyToScript(view, request.ask.position if is_all_reduce else None))
 
 
 def _is_low_on_memory(status: PeerStatus) -> bool:

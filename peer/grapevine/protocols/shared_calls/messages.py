@@ -40,9 +40,9 @@ class LogEntry(NamedTuple):
         position: Where in the script the operation occurs.
         name: Identifies the operation and the shapes of its inputs.
         fingerprint: Lets a peer check that it runs the same operation.
-        division: The shard sizes; empty for a replicated pass.
+        shard_sizes: The shard sizes; empty for a replicated pass.
         sources: The peer that computed each shard.
-        is_sum: Whether the operation is an all-reduce.
+        is_all_reduce: Whether the operation is an all-reduce.
         seconds: The duration of a replicated pass.
         gap: The seconds since the previous entry.
         data: The shards' outputs, packed by `join`, or the reduced float32 vector. Empty if the vector is too large for the log.
@@ -51,9 +51,9 @@ class LogEntry(NamedTuple):
     position: Position
     name: str
     fingerprint: Fingerprint | None = None
-    division: ShardSizes = {}  # noqa: RUF012
+    shard_sizes: ShardSizes = {}  # noqa: RUF012
     sources: dict[Number, Number] = {}  # noqa: RUF012
-    is_sum: bool = False
+    is_all_reduce: bool = False
     seconds: Amount = 0.0
     gap: Amount = 0.0
     data: Data = b""
@@ -106,18 +106,18 @@ class ShardReport(NamedTuple):
         position: The position of the entry.
         name: The name of the entry.
         fingerprint: The sender's fingerprint.
-        kind: The id of the call signature.
-        division: The sizes of all shards. For a forward pass, empty means that the sender can't shard it.
+        signature_id: The id of the call signature.
+        shard_sizes: The sizes of all shards. For a forward pass, empty means that the sender can't shard it.
         shards: The shards that the sender computed. For an all-reduce, its vector is their sum.
         size: The number of elements to all-reduce; 0 for a forward pass.
-        may_round: Whether the vector may be quantized to int8.
+        may_quantize: Whether the vector may be quantized to int8.
         is_finite: Whether all values are finite.
         seconds: The sender's compute time.
         serial: The serial number of the last large all-reduce that the sender saw.
         is_streamed: Whether the vector is still being computed. If a peer is then missing, its shard is not reassigned, and the entry has
             no result.
         num_exact: How many elements at the end of the vector must not be quantized.
-        is_half: Whether the vector is bfloat16.
+        is_bfloat16: Whether the vector is bfloat16.
         group_size: How many processes on its host the sender can reach with torch.distributed.
         are_factors: Whether the vector holds the low-rank factors of `--compress`.
         obstacle: Why the sender can't shard any pass with this call signature.
@@ -129,17 +129,17 @@ class ShardReport(NamedTuple):
     position: Position
     name: str
     fingerprint: Fingerprint
-    kind: Number = 0
-    division: ShardSizes = {}  # noqa: RUF012
+    signature_id: Number = 0
+    shard_sizes: ShardSizes = {}  # noqa: RUF012
     shards: tuple[Number, ...] = ()
     size: Number = 0
-    may_round: bool = False
+    may_quantize: bool = False
     is_finite: bool = True
     seconds: Amount = 0.0
     serial: Number = 0
     is_streamed: bool = False
     num_exact: Number = 0
-    is_half: bool = False
+    is_bfloat16: bool = False
     group_size: Number = 0
     are_factors: bool = False
     obstacle: str = ""
@@ -152,7 +152,7 @@ class ComputeShards(NamedTuple):
     """From the leader: compute these shards, and reply with a new `ShardReport` message."""
 
     position: Position
-    division: ShardSizes
+    shard_sizes: ShardSizes
     shards: tuple[Number, ...]
 
 
@@ -185,13 +185,13 @@ class Route(NamedTuple):
     """How the vectors of a large all-reduce move within and between hosts.
 
     Attributes:
-        gates: Each participant's node leader, which communicates with the other hosts on its behalf.
+        node_leaders: Each participant's node leader, which communicates with the other hosts on its behalf.
         grouped: The peers that reduce with torch.distributed within their hosts.
         is_streamed: Whether the all-reduce overlaps with the backward pass.
         group: The process group between hosts, if any.
     """
 
-    gates: dict[Number, Number]
+    node_leaders: dict[Number, Number]
     grouped: tuple[Number, ...] = ()
     is_streamed: bool = False
     group: GroupPlan | None = None
@@ -201,13 +201,13 @@ class NewEntry(NamedTuple):
     """From the leader: a newly committed log entry.
 
     Attributes:
-        close: The participants and the wire format, if the entry needs a large all-reduce.
+        reduce_plan: The participants and the wire format, if the entry needs a large all-reduce.
         route: The route of that all-reduce.
         data: The encoded `LogEntry`.
         busy: The maximum of `ShardReport.busy`; None if a peer was late or missed the previous entry.
     """
 
-    close: AllReducePlan | None
+    reduce_plan: AllReducePlan | None
     route: Route | None
     data: Data
     busy: Amount | None = None
@@ -224,14 +224,14 @@ class CallCost(NamedTuple):
         rows: The batch size.
         min_rows: The minimum number of samples in a shard.
         rate: The throughput of the forward pass, in input elements per second.
-        whole_seconds: The duration of a replicated forward and backward pass.
-        shared_seconds: The duration of a sharded forward and backward pass, including communication.
+        replicated_seconds: The duration of a replicated forward and backward pass.
+        sharded_seconds: The duration of a sharded forward and backward pass, including communication.
         num_exchanges: Collective operations per pass.
         result_bytes: Output bytes per pass.
         gradient_bytes: Gradient bytes per pass.
         max_rows: How many samples fit on the device; 0 if it never ran out of memory.
-        num_laps: The number of iterations: steps with this call signature, or forward passes in an evaluation.
-        num_shared: How many of these iterations were sharded.
+        num_iterations: The number of iterations: steps with this call signature, or forward passes in an evaluation.
+        num_sharded: How many of these iterations were sharded.
         obstacle: The bottleneck of the sharded iterations.
         label: The name of the module.
         is_in_step: Whether it is a training pass, or occurs in most steps.
@@ -240,14 +240,14 @@ class CallCost(NamedTuple):
     rows: Number
     min_rows: Number
     rate: Amount
-    whole_seconds: Amount
-    shared_seconds: Amount = 0.0
+    replicated_seconds: Amount
+    sharded_seconds: Amount = 0.0
     num_exchanges: Amount = 0.0
     result_bytes: Amount = 0.0
     gradient_bytes: Amount = 0.0
     max_rows: Number = 0
-    num_laps: Number = 0
-    num_shared: Number = 0
+    num_iterations: Number = 0
+    num_sharded: Number = 0
     obstacle: Obstacle = "short"
     label: str = ""
     is_in_step: bool = False
@@ -277,14 +277,14 @@ class ShardingPlan(NamedTuple):
     """From the leader: which forward passes are sharded, and across which peers.
 
     Attributes:
-        teams: For each sharded call signature, the throughput of each participating peer. Shard sizes are proportional to it.
+        throughputs: For each sharded call signature, the throughput of each participating peer. Shard sizes are proportional to it.
         obstacles: Why the other call signatures are not worth sharding.
-        is_worth: Whether any pass would be sharded if no peer were behind.
+        is_worth_sharding: Whether any pass would be sharded if no peer were behind.
     """
 
-    teams: dict[Number, dict[Number, Amount]] = {}  # noqa: RUF012
+    throughputs: dict[Number, dict[Number, Amount]] = {}  # noqa: RUF012
     obstacles: dict[Number, Obstacle] = {}  # noqa: RUF012
-    is_worth: bool = True
+    is_worth_sharding: bool = True
 
 
 class PeerStatus(NamedTuple):
@@ -302,13 +302,13 @@ class PeerStatus(NamedTuple):
         lag: How many seconds it is behind.
         is_near: Whether the lag is short enough for the others to wait.
         is_copying: Whether it is fetching a training state.
-        holds: Whether the others must wait until it has loaded that state and caught up.
+        blocks_others: Whether the others must wait until it has loaded that state and caught up.
         released: The finished peers that it no longer needs.
         delay: The round-trip time to its leader, in seconds.
         host: An id that all peers of one daemon share.
         lacks_memory: Whether it ran out of memory, and waits for another peer to compute the current pass.
         is_resuming: Whether it is fast-forwarding to a checkpoint, and so will have current weights.
-        is_resting: Whether its daemon keeps its script idle, so that no peer waits for it.
+        is_idle: Whether its daemon keeps its script idle, so that no peer waits for it.
         leader: The peer that it follows; -1 if that peer may have failed.
         steady: From a leader: the followers that it confirms to be live and up to date.
         costs: Its measurements for each call signature.
@@ -326,13 +326,13 @@ class PeerStatus(NamedTuple):
     lag: Amount = 0.0
     is_near: bool = True
     is_copying: bool = False
-    holds: bool = False
+    blocks_others: bool = False
     released: tuple[Number, ...] = ()
     delay: Amount = 0.0
     host: Number = 0
     lacks_memory: bool = False
     is_resuming: bool = False
-    is_resting: bool = False
+    is_idle: bool = False
     leader: Number = -1
     steady: tuple[Number, ...] = ()
     costs: dict[Number, CallCost] = {}  # noqa: RUF012
@@ -341,12 +341,12 @@ class PeerStatus(NamedTuple):
     @property
     def is_steady(self) -> bool:
         """Whether the peer is up to date and training normally, so that it only needs its leader's status."""
-        is_special = self.has_ended or self.has_left or self.is_copying or self.holds or self.lacks_memory
+        is_special = self.has_ended or self.has_left or self.is_copying or self.blocks_others or self.lacks_memory
         return (
             self.position > START
             and self.is_up_to_date
             and self.is_near
-            and not (is_special or self.is_resuming or self.is_resting)
+            and not (is_special or self.is_resuming or self.is_idle)
         )
 
 
@@ -486,9 +486,9 @@ class ScriptRequest(NamedTuple):
         totals: Its running totals; None if unchanged.
         lacks_memory: Whether it ran out of memory in the current pass.
         vector: The path of a new shared buffer for large all-reduces, or "".
-        is_half: Whether that buffer holds bfloat16.
+        is_bfloat16: Whether that buffer holds bfloat16.
         saved: The path of the state that the `StateOffer` in `data` describes.
-        kind: The call signature of the pass at `position`, if the script is about to compute it.
+        signature_id: The call signature of the pass at `position`, if the script is about to compute it.
         lead: The state that ends a fast-forward must be this many training passes ahead.
         number: The sequence number, which the reply repeats.
         data: Encoded messages, packed by `join`: the `LogEntry` of each replicated pass, and any `ShardReport`,
@@ -506,9 +506,9 @@ class ScriptRequest(NamedTuple):
     totals: ScriptTotals | None = None
     lacks_memory: bool = False
     vector: str = ""
-    is_half: bool = False
+    is_bfloat16: bool = False
     saved: str = ""
-    kind: Number | None = None
+    signature_id: Number | None = None
     lead: Number = 0
     number: Number = 0
     data: Data = b""
@@ -637,14 +637,14 @@ def decode(data: bytes) -> Message:
         return local if isinstance(local, StreamProgress) else local._replace(data=data[end:])
     message = _HEADERS.decode(data[8:end], data[end:])
     if isinstance(message, LogEntry) and not (
-        message.position and _has_valid_shards(message.division, message.sources)
+        message.position and _has_valid_shards(message.shard_sizes, message.sources)
     ):
         raise ValueError("invalid message")
     return message
 
 
-def _has_valid_shards(division: ShardSizes, sources: Mapping[int, int]) -> bool:
-    return division.keys() == sources.keys() and all(rows > 0 for rows in division.values())
+def _has_valid_shards(shard_sizes: ShardSizes, sources: Mapping[int, int]) -> bool:
+    return shard_sizes.keys() == sources.keys() and all(rows > 0 for rows in shard_sizes.values())
 
 
 def join(parts: Iterable[bytes]) -> bytes:

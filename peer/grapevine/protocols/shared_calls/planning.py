@@ -33,12 +33,12 @@ class PlanHistory:
     """The planner's state between two plans.
 
     Attributes:
-        kinds: The shard balancer and the retry policy of each call signature.
+        signatures: The shard balancer and the retry policy of each call signature.
         steps: The choice between sharded and replicated steps.
     """
 
     def __init__(self) -> None:
-        self.kinds: dict[int, tuple[ShardBalancer[dict[int, float]], RetryPolicy]] = {}
+        self.signatures: dict[int, tuple[ShardBalancer[dict[int, float]], RetryPolicy]] = {}
         self.steps = StepChoice()
 
 
@@ -86,27 +86,28 @@ def make_plan(
     """
     candidates, obstacles = _find_candidates(statuses, network, before, history)
     step = min(statuses.values(), key=_rank_steps, default=PeerStatus()).step
-    in_step = {kind: each.verdict for kind, each in candidates.items() if each.call.cost.is_in_step}
-    verdicts = {kind: each.verdict for kind, each in candidates.items()} | {**history.steps.decide(step, in_step)}
-    wanted = {kind for kind, verdict in verdicts.items() if verdict.is_sharded or verdict.pays}
+    in_step = {signature_id: each.verdict for signature_id, each in candidates.items() if each.call.cost.is_in_step}
+    verdicts = {signature_id: each.verdict for signature_id, each in candidates.items()}
+    verdicts.update(history.steps.decide(step, in_step))
+    wanted = {signature_id for signature_id, verdict in verdicts.items() if verdict.is_sharded or verdict.pays}
     # A short evaluation does not justify secondaries, because they would have to replicate all steps alongside the primary.
     is_evaluation_short = step.num_steps and step.evaluation < EVALUATION_SHARE
-    is_worth = bool(wanted & in_step.keys() if is_evaluation_short else wanted)
-    if not is_worth:
+    is_worth_sharding = bool(wanted & in_step.keys() if is_evaluation_short else wanted)
+    if not is_worth_sharding:
         ready = [slot for slot in ready if not statuses[slot].is_secondary]
-    teams: dict[int, dict[int, float]] = {}
-    for kind, (call, best, limit, obstacle, _) in candidates.items():
-        if kind not in wanted:
-            obstacles[kind] = obstacle
-        if not verdicts[kind].is_sharded:
+    throughputs: dict[int, dict[int, float]] = {}
+    for signature_id, (call, best, limit, obstacle, _) in candidates.items():
+        if signature_id not in wanted:
+            obstacles[signature_id] = obstacle
+        if not verdicts[signature_id].is_sharded:
             continue
         team = best if len(ready) == len(statuses) else call.best_team(ready)
-        if (old := before.teams.get(kind)) and len(team) > 1:
+        if (old := before.throughputs.get(signature_id)) and len(team) > 1:
             excess = partial(call.excess, best=team, ready=ready, limit=limit)
-            team = history.kinds[kind][0].choose(old, team, excess)
+            team = history.signatures[signature_id][0].choose(old, team, excess)
         if len(team) > 1 and call.seconds(team) <= limit:
-            teams[kind] = team
-    return ShardingPlan(teams, obstacles, is_worth)
+            throughputs[signature_id] = team
+    return ShardingPlan(throughputs, obstacles, is_worth_sharding)
 
 
 def _rank_steps(status: PeerStatus) -> tuple[bool, bool, float]:
@@ -124,19 +125,19 @@ def _find_candidates(
     """Return the call signatures that sharding could speed up, and the bottlenecks of the others."""
     candidates: dict[int, _Candidate] = {}
     obstacles: dict[int, Obstacle] = {}
-    kinds = {kind for status in statuses.values() for kind in status.costs}
-    for kind in history.kinds.keys() - kinds:
-        del history.kinds[kind]
-    for kind in sorted(kinds):
-        costs = {peer: cost for peer, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
+    signature_ids = {signature_id for status in statuses.values() for signature_id in status.costs}
+    for signature_id in history.signatures.keys() - signature_ids:
+        del history.signatures[signature_id]
+    for signature_id in sorted(signature_ids):
+        costs = {peer: cost for peer, each in statuses.items() if (cost := each.costs.get(signature_id)) and cost.rate}
         if not costs:
             continue
         call = _CostModel(costs, statuses, network)
         cost = call.cost
-        limit = (1 if before.teams.get(kind) else MARGIN) * call.cost.whole_seconds
-        _, retries = history.kinds.setdefault(kind, (ShardBalancer(IMBALANCE), RetryPolicy()))
+        limit = (1 if before.throughputs.get(signature_id) else MARGIN) * call.cost.replicated_seconds
+        _, retries = history.signatures.setdefault(signature_id, (ShardBalancer(IMBALANCE), RetryPolicy()))
         best = call.best_team(statuses)
-        sharded_seconds = cost.shared_seconds
+        sharded_seconds = cost.sharded_seconds
         obstacle = cost.obstacle
         is_speculative = not best or call.seconds(best) > limit
         if is_speculative:
@@ -148,20 +149,20 @@ def _find_candidates(
             obstacle = call.obstacle()
             best = optimistic.best_team(statuses)
             if not best or optimistic.seconds(best) > limit:
-                obstacles[kind] = obstacle
+                obstacles[signature_id] = obstacle
                 continue
-            sharded_seconds = max(call.seconds(best), cost.whole_seconds / MARGIN)
+            sharded_seconds = max(call.seconds(best), cost.replicated_seconds / MARGIN)
             call = optimistic
-        slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
+        slowest = max(math.inf if each.max_rows else each.replicated_seconds for each in costs.values())
         lag = max(
             0.0 if statuses[slot].is_secondary else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
             for slot, each in costs.items()
         )
         is_sharded = retries.should_shard(
-            cost.num_laps, cost.num_shared, sharded_seconds, cost.whole_seconds, slowest, lag
+            cost.num_iterations, cost.num_sharded, sharded_seconds, cost.replicated_seconds, slowest, lag
         )
-        verdict = ShardingDecision(is_sharded, retries.pays, is_speculative, slowest / (cost.whole_seconds or 1.0))
-        candidates[kind] = _Candidate(call, best, limit, obstacle, verdict)
+        verdict = ShardingDecision(is_sharded, retries.pays, is_speculative, slowest / (cost.replicated_seconds or 1.0))
+        candidates[signature_id] = _Candidate(call, best, limit, obstacle, verdict)
     return candidates, obstacles
 
 
@@ -195,7 +196,7 @@ class _CostModel:
     ) -> None:
         def rank(peer: int) -> tuple[bool, bool, float]:
             status = statuses[peer]
-            return not (status.is_up_to_date and status.is_near), status.is_secondary, costs[peer].whole_seconds
+            return not (status.is_up_to_date and status.is_near), status.is_secondary, costs[peer].replicated_seconds
 
         self.cost = cost = costs[min(costs, key=rank)]
         self._network = network
@@ -206,8 +207,8 @@ class _CostModel:
     def best_team(self, peers: Collection[int]) -> dict[int, float]:
         """Return the best team of the n fastest peers, for any n of at least 2. It is empty if there are too few peers."""
         fastest = sorted(peers, key=lambda peer: (-self._rates[peer], peer))
-        teams = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
-        return min(teams, key=self._rank, default={})
+        candidates = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
+        return min(candidates, key=self._rank, default={})
 
     def _rank(self, team: Mapping[int, float]) -> float:
         """Return compute plus communication time. Overlap is ignored, so that a slow link does not hide the differences between teams."""
@@ -244,11 +245,11 @@ class _CostModel:
     def _compute_seconds(self, team: Mapping[int, float]) -> float:
         """Return the compute time of the slowest shard; infinite if a shard does not fit into its peer's memory."""
         rows = max(self.cost.rows, 1)
-        division = shard_sizes_for(team, rows, max(self.cost.min_rows, 1))
-        if any(count > ROUNDING * self._max_rows.get(peer, count) for peer, count in division.items()):
+        shard_sizes = shard_sizes_for(team, rows, max(self.cost.min_rows, 1))
+        if any(count > ROUNDING * self._max_rows.get(peer, count) for peer, count in shard_sizes.items()):
             return math.inf
-        work = self.cost.whole_seconds * self.cost.rate
-        return max(work * count / rows / self._rates[peer] for peer, count in division.items())
+        work = self.cost.replicated_seconds * self.cost.rate
+        return max(work * count / rows / self._rates[peer] for peer, count in shard_sizes.items())
 
     def _communication_seconds(self, team: Collection[int]) -> dict[Obstacle, float]:
         """Return the seconds spent on latency ("short"), on the all-gather ("results") and on the all-reduce ("gradients")."""
@@ -267,7 +268,7 @@ class _CostModel:
             return "rows"
         if len(self._rates) < 2:
             return "late"
-        if self._compute_seconds(self._rates) > MARGIN * self.cost.whole_seconds:
+        if self._compute_seconds(self._rates) > MARGIN * self.cost.replicated_seconds:
             return "slower" if min(self._rates.values()) < max(self._rates.values()) / 2 else "short"
         costs = self._communication_seconds(self._rates)
         return max(costs, key=costs.__getitem__)

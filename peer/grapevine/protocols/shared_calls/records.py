@@ -75,7 +75,7 @@ def _classify(entry: LogEntry) -> tuple[int, bytes]:
         return GRADIENT_SUMS, b""
     if len(entry.data) <= TINY_BYTES or entry.name == READS:
         return PERMANENT, entry.data
-    if entry.is_sum:
+    if entry.is_all_reduce:
         return OTHER_SUMS, b""
     tier = TRAINING_RESULTS if entry.position[1:2] == (0,) else EVALUATION_RESULTS
     try:  # each shard consists of a description, small values and large values

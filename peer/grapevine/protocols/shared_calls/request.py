@@ -86,4 +86,4 @@ class OpenRequest:
         report = self.shards
         if report is None or not self.waits_for(entry.position):
             return False
-        return report.name == entry.name and report.division == entry.division and set(report.shards) == own
+        return report.name == entry.name and report.shard_sizes == entry.shard_sizes and set(report.shards) == own

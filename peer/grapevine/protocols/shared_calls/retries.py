@@ -52,8 +52,8 @@ class RetryPolicy:
 
     def should_shard(
         self,
-        num_laps: int,
-        num_shared: int,
+        num_iterations: int,
+        num_sharded: int,
         sharded_seconds: float,
         replicated_seconds: float,
         slowest: float,
@@ -63,36 +63,36 @@ class RetryPolicy:
         """Update the policy with new measurements, and return whether to shard the next passes.
 
         Args:
-            num_laps: The number of iterations so far.
-            num_shared: How many of them were sharded.
+            num_iterations: The number of iterations so far.
+            num_sharded: How many of them were sharded.
             sharded_seconds: The duration of a sharded pass; 0 if unknown.
             replicated_seconds: The duration of a replicated pass; 0 if unknown.
             slowest: The duration of a replicated pass on the slowest peer.
             lag: How long the first sharded pass would wait for peers to catch up.
             credit: The seconds that a retry of sharding may lose.
         """
-        since = self._since = num_laps if self._since is None else min(self._since, num_laps)
+        since = self._since = num_iterations if self._since is None else min(self._since, num_iterations)
         pays = sharded_seconds <= replicated_seconds * (1 if self.pays else MARGIN)
         if pays != self.pays:
             # If sharding was faster for a long time, the slowdown has a new cause.
-            if not pays and num_laps > since + SHARDED_ITERATIONS * self._backoff:
+            if not pays and num_iterations > since + SHARDED_ITERATIONS * self._backoff:
                 self._backoff = 1
             self.pays = pays
-            self._since = num_laps
+            self._since = num_iterations
             self._retry = None
             self._length = 0
             return pays
-        num_tried = num_laps - num_shared if pays else num_shared  # iterations in the slower mode
+        num_tried = num_iterations - num_sharded if pays else num_sharded  # iterations in the slower mode
         length = REPLICATED_ITERATIONS if pays else SHARDED_ITERATIONS
         if self._retry is not None:
             target, deadline = self._retry
             # Waiting for peers can use up the credit. Once an iteration was sharded, the measurement is completed anyway.
             has_started = num_tried + length > target
             is_too_costly = not (pays or credit or has_started)
-            if num_tried < target and num_laps < deadline and not is_too_costly:
+            if num_tried < target and num_iterations < deadline and not is_too_costly:
                 return not pays
             self._length = num_tried - target + length
-            self._since = num_laps
+            self._since = num_iterations
             self._retry = None
         elif sharded_seconds and replicated_seconds:
             self._lag = 0.0 if pays else max(self._lag, lag)
@@ -104,8 +104,8 @@ class RetryPolicy:
             is_affordable = pays or credit > length * min(
                 max(sharded_seconds - replicated_seconds, 0.0), replicated_seconds
             )
-            if num_laps >= since + max(pause, self._min_pause) and is_affordable:
-                self._retry = num_tried + length, num_laps + BACKOFF * length + CATCH_UP * pause
+            if num_iterations >= since + max(pause, self._min_pause) and is_affordable:
+                self._retry = num_tried + length, num_iterations + BACKOFF * length + CATCH_UP * pause
                 self._backoff = 1 if pays else min(BACKOFF * self._backoff, PAUSE)
                 return not pays
         return pays

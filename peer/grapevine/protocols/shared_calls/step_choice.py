@@ -39,28 +39,28 @@ class StepChoice:
     def __init__(self) -> None:
         self._retries = RetryPolicy(MIN_PAUSE)
 
-    def decide(self, step: StepCost, kinds: Mapping[int, ShardingDecision]) -> Mapping[int, ShardingDecision]:
+    def decide(self, step: StepCost, decisions: Mapping[int, ShardingDecision]) -> Mapping[int, ShardingDecision]:
         """Return the final decision for each call signature of a step, given the decisions from their own timings."""
         replicated = step.replicated_seconds
         sharded = step.sharded_seconds
         retries = self._retries
-        if not (kinds and replicated):
-            return kinds
+        if not (decisions and replicated):
+            return decisions
         never_started_sharding = not sharded and not (retries.pays and (step.credit or step.num_sharded))
-        if never_started_sharding or all(each.is_speculative for each in kinds.values()):
+        if never_started_sharding or all(each.is_speculative for each in decisions.values()):
             sharded = max(sharded, replicated / MARGIN)
         if not sharded:
-            return kinds
-        slowest = replicated * max(each.slowdown for each in kinds.values())
+            return decisions
+        slowest = replicated * max(each.slowdown for each in decisions.values())
         # If one pass covers the entire model, a first slowdown is often noise, and the potential speedup is large.
-        credit = math.inf if len(kinds) == 1 and not retries.pays and retries.is_first_retry else step.credit
+        credit = math.inf if len(decisions) == 1 and not retries.pays and retries.is_first_retry else step.credit
         is_sharded = retries.should_shard(step.num_steps, step.num_sharded, sharded, replicated, slowest, 0.0, credit)
-        chosen = {kind for kind, each in kinds.items() if each.pays}
-        if is_sharded and retries.pays and chosen and len(kinds) > 1:
-            return kinds
+        chosen = {signature_id for signature_id, each in decisions.items() if each.pays}
+        if is_sharded and retries.pays and chosen and len(decisions) > 1:
+            return decisions
         return {
-            kind: ShardingDecision(is_sharded, retries.pays)
-            if kind in (chosen or kinds)
+            signature_id: ShardingDecision(is_sharded, retries.pays)
+            if signature_id in (chosen or decisions)
             else ShardingDecision(False, False)
-            for kind in kinds
+            for signature_id in decisions
         }

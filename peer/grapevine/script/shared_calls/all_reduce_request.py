@@ -25,7 +25,7 @@ class AllReduceRequest(NamedTuple):
 
     Attributes:
         name: Identifies the contents. It must be equal on all peers.
-        kind: The number of the call signature.
+        signature_id: The number of the call signature.
         fingerprint: Lets the leader verify that the peers are in the same state.
         rows: The number of samples of each peer.
         size: The number of elements.
@@ -38,7 +38,7 @@ class AllReduceRequest(NamedTuple):
     """
 
     name: str
-    kind: int
+    signature_id: int
     fingerprint: Fingerprint
     rows: ShardSizes
     size: int
@@ -51,13 +51,13 @@ class AllReduceRequest(NamedTuple):
 
     def shards(self, position: Position) -> ShardReport:
         """Return the message for the leader, still without this peer's contribution."""
-        return ShardReport(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
+        return ShardReport(position, self.name, self.fingerprint, self.signature_id, self.rows)._replace(
             size=self.size,
-            may_round=self.are_gradients,
+            may_quantize=self.are_gradients,
             seconds=self.seconds,
             num_exact=self.num_exact,
             are_factors=self.are_factors,
-            is_half=self.dtype is torch.bfloat16,
+            is_bfloat16=self.dtype is torch.bfloat16,
         )
 
 

@@ -154,7 +154,7 @@ class Communicator:
         position: Position,
         *messages: Message,
         saved: str = "",
-        kind: int | None = None,
+        signature_id: int | None = None,
     ) -> list[Message]:
         """Send a request to the daemon, and return the answers to its messages.
 
@@ -164,13 +164,13 @@ class Communicator:
             position: The script's position.
             messages: Protocol messages to send with the request.
             saved: The path of a saved state that one of the messages offers.
-            kind: The call signature at `position`, if the script is about to compute that forward pass.
+            signature_id: The call signature at `position`, if the script is about to compute that forward pass.
 
         Raises:
             ClusterError: If this peer can't continue with correct weights.
             PeerNotNeeded: If this peer is no longer needed.
         """
-        self.link.send(self._request(position)._replace(until=until, saved=saved, kind=kind), *messages)
+        self.link.send(self._request(position)._replace(until=until, saved=saved, signature_id=signature_id), *messages)
         return self._answers()
 
     def agree(self, question: str, *, proposal: bool) -> bool:
@@ -230,13 +230,15 @@ class Communicator:
         self.last_exchange_at = time.monotonic()
         return answers
 
-    def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> LogEntry | None:
+    def lookup(
+        self, position: Position, *, will_exchange: bool = False, signature_id: int | None = None
+    ) -> LogEntry | None:
         """Return the log entry at this position or the first one nested in it, or None if there is none so far.
 
         Args:
             position: The position to look up.
             will_exchange: Whether an exchange follows, which makes a separate status report to the daemon less urgent.
-            kind: The call signature at `position`, if the script is about to compute that forward pass.
+            signature_id: The call signature at `position`, if the script is about to compute that forward pass.
 
         Raises:
             ClusterError: If this peer is fast-forwarding, and no remaining peer has the entry.
@@ -246,7 +248,7 @@ class Communicator:
         is_behind = not self.is_up_to_date or link.view.head >= position
         if link.is_open and (is_report_due or (not self._has_received(position) and is_behind)):
             with self.inside():
-                self.ask("entry", position, kind=kind)
+                self.ask("entry", position, signature_id=signature_id)
                 while link.view.state and not self._has_received(position):
                     self.ask("entry", position)
             if not self.is_up_to_date and not self._has_received(position):
@@ -326,20 +328,20 @@ class Communicator:
         """
 
         def contribute(own: ShardReport) -> ShardReport:
-            results = [compute(shard, own.division) for shard in own.shards]
+            results = [compute(shard, own.shard_sizes) for shard in own.shards]
             return own._replace(
                 data=join(data for data, _ in results), is_finite=all(is_finite for _, is_finite in results)
             )
 
         return self._exchange(shards, contribute, "results")
 
-    def veto(self, position: Position, kind: int, obstacle: str) -> LogEntry | Replicate | None:
+    def veto(self, position: Position, signature_id: int, obstacle: str) -> LogEntry | Replicate | None:
         """Ask all peers to replicate a forward pass that the plan would shard. Return its entry if they already sharded it.
 
-        A non-empty `obstacle` is the reason to stop sharding the call signature `kind` altogether.
+        A non-empty `obstacle` is the reason to stop sharding the call signature `signature_id` altogether.
         """
         return self._exchange(
-            ShardReport(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results"
+            ShardReport(position, "", Fingerprint(), signature_id, obstacle=obstacle), lambda own: own, "results"
         )
 
     def all_reduce(self, reduction: AllReduceRequest) -> Tensor | None:
@@ -386,7 +388,9 @@ class Communicator:
         has_vector = False
         filled = set[int]()
         if self.is_open(position) or (entry is not None and self.is_up_to_date and not is_small):
-            shards = reduction.shards(position) if entry is None else reduction.shards(position)._replace(division={})
+            shards = (
+                reduction.shards(position) if entry is None else reduction.shards(position)._replace(shard_sizes={})
+            )
             answer = self._exchange(shards, contribute, "gradients" if reduction.are_gradients else "results")
             entry = answer if isinstance(answer, LogEntry) else None
             has_vector = self.link.view.has_vector
@@ -479,15 +483,17 @@ class Communicator:
         waits_for: Literal["results", "gradients"],
     ) -> LogEntry | Replicate | None:
         """Contribute this peer's shard, and any shards that the leader reassigns to it, until the leader decides the outcome."""
-        own_shards = (self.slot,) if self.slot in shards.division else ()
-        request: ComputeShards | None = ComputeShards(shards.position, shards.division, own_shards)
+        own_shards = (self.slot,) if self.slot in shards.shard_sizes else ()
+        request: ComputeShards | None = ComputeShards(shards.position, shards.shard_sizes, own_shards)
         seconds = shards.seconds
         computed = set[int]()
         while request is not None:
-            self.profiler.add_recomputed({owner: request.division[owner] for owner in set(request.shards) - computed})
+            self.profiler.add_recomputed(
+                {owner: request.shard_sizes[owner] for owner in set(request.shards) - computed}
+            )
             computed.update(request.shards)
             began = time.monotonic()
-            own = contribute(shards._replace(division=request.division, shards=request.shards))
+            own = contribute(shards._replace(shard_sizes=request.shard_sizes, shards=request.shards))
             self._send(own._replace(seconds=seconds + time.monotonic() - began))
             answers = self._await_exchange(waits_for)
             replicate = next((each for each in answers if isinstance(each, Replicate)), None)

@@ -414,7 +414,7 @@ class TorchHooks:
         if self._parts is not None and self.has_trained and self._parts[0].is_in_script_code():
             communicator, _, fast_forward = self._parts
             self._updates.after_step()
-            is_sharding = bool(communicator.link.view.plan.teams)
+            is_sharding = bool(communicator.link.view.plan.throughputs)
             if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
                 communicator.profiler.add("launching", time.monotonic() - self._step_began_at)
             if communicator.is_up_to_date:

@@ -60,7 +60,7 @@ class DaemonLink:
         self._positions: list[Position] = []
         self._memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
         self._new_file = ""
-        self._is_half = False  # whether the vector in that memory is bfloat16
+        self._is_bfloat16 = False  # whether the vector in that memory is bfloat16
         self._size = 0  # its number of elements
         self._num_reduced = 0  # the completed elements of the streamed all-reduce, or FAILED
         self._replied_at = 0.0
@@ -96,7 +96,9 @@ class DaemonLink:
             cached = self.view.frontier
             with suppress(OSError):
                 self._send(
-                    ask._replace(cached=cached, vector=file, is_half=self._is_half, number=self._number, data=data)
+                    ask._replace(
+                        cached=cached, vector=file, is_bfloat16=self._is_bfloat16, number=self._number, data=data
+                    )
                 )
 
     def answers(self) -> list[Message]:
@@ -191,7 +193,7 @@ class DaemonLink:
             with torch.inference_mode(False):
                 self._memory = map_vector(path, num_bytes, torch.uint8)
                 self._new_file = str(path)
-        self._is_half = dtype is torch.bfloat16
+        self._is_bfloat16 = dtype is torch.bfloat16
         self._size = size
         return self._memory[:num_bytes].view(dtype)
 

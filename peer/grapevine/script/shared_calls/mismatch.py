@@ -116,7 +116,7 @@ class MismatchPolicy:
         """
         assert entry.fingerprint is not None
         cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
-        if is_training and entry.is_sum and not (cause or status.stepped):
+        if is_training and entry.is_all_reduce and not (cause or status.stepped):
             self._drift.record_match()
         source = min(entry.sources.values(), default=self._slot)
         if cause == "weights" and not is_training and source != self._slot and is_slight(own, entry.fingerprint):
@@ -139,7 +139,7 @@ class MismatchPolicy:
         copy_may_help = (cause == "weights" and may_replace_weights and entry.name == name) or has_copied
         if not own.is_finite:
             cause = "nan"
-        elif cause == "inputs" and entry.is_sum:
+        elif cause == "inputs" and entry.is_all_reduce:
             cause = "labels"
         if is_first:
             cause = "start" if cause == "weights" else cause

@@ -126,11 +126,11 @@ class ShardableCall(ABC):
         """Run the forward pass as the script would without Grapevine."""
 
 
-def rows_of(division: ShardSizes) -> dict[int, range]:
+def rows_of(shard_sizes: ShardSizes) -> dict[int, range]:
     """Convert shard sizes to consecutive sample ranges."""
     found = {}
     start = 0
-    for shard, count in division.items():
+    for shard, count in shard_sizes.items():
         found[shard] = range(start, start + count)
         start += count
     return found
@@ -157,7 +157,7 @@ def run_forward(call: ShardableCall, position: Position) -> Any:
                 costs.max_rows = half
                 communicator.profiler.report_at_once()
                 print_notice(NO_MEMORY.format(call.num_computing, call.signature.label, half))
-            if not entry.division:
+            if not entry.shard_sizes:
                 communicator.start_fast_forward()
             if (result := _result_from_entry(call, entry)) is MISSING:
                 raise
@@ -171,12 +171,12 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
     breakdown = communicator.profiler.breakdown
     account = replicated_account(signature)
     bypasses = communicator.profiler.bypass.is_active and communicator.is_up_to_date
-    reports_rarely = bypasses or signature.number in communicator.link.view.plan.teams
-    entry = communicator.lookup(position, will_exchange=reports_rarely, kind=signature.number)
+    reports_rarely = bypasses or signature.number in communicator.link.view.plan.throughputs
+    entry = communicator.lookup(position, will_exchange=reports_rarely, signature_id=signature.number)
     is_bypassed = bypasses if entry is None else entry.name == call.name + BYPASSED
     if is_bypassed:
         return _bypass(call, position)
-    team = communicator.link.view.plan.teams.get(signature.number)
+    team = communicator.link.view.plan.throughputs.get(signature.number)
     if team and communicator.is_up_to_date:
         with breakdown.on(breakdown.phase):
             _ = call.fingerprint  # this waits for earlier kernels, whose time must not count for this forward pass
@@ -279,13 +279,13 @@ def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Repl
         or not call.is_pure
     ):
         return None
-    division = shard_sizes_for(team, call.rows, communicator.profiler.min_rows(signature))
-    if len(division) < 2 or not call.prepare():
+    shard_sizes = shard_sizes_for(team, call.rows, communicator.profiler.min_rows(signature))
+    if len(shard_sizes) < 2 or not call.prepare():
         return None
     done: dict[range, tuple[bytes, bool]] = {}
 
-    def compute(shard: int, division: ShardSizes) -> tuple[bytes, bool]:
-        if (rows := rows_of(division)[shard]) not in done:
+    def compute(shard: int, shard_sizes: ShardSizes) -> tuple[bytes, bool]:
+        if (rows := rows_of(shard_sizes)[shard]) not in done:
             began = time.monotonic()
             call.num_computing = len(rows)
             with communicator.profiler.breakdown.on("shards again" if done else "shards"):
@@ -300,7 +300,7 @@ def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Repl
 
     try:
         return communicator.gather(
-            ShardReport(call.position, call.name, call.fingerprint, signature.number, division), compute
+            ShardReport(call.position, call.name, call.fingerprint, signature.number, shard_sizes), compute
         )
     except NotShardable as error:
         signature.refuse(error.args[0])
@@ -312,13 +312,13 @@ def _result_from_entry(call: ShardableCall, entry: LogEntry) -> Any:
     communicator = call.communicator
     costs = call.signature.costs
     may_skip = communicator.link.view.may_skip and entry.fingerprint is not None
-    if not call.is_pure or (communicator.is_up_to_date and not entry.division and not may_skip):
+    if not call.is_pure or (communicator.is_up_to_date and not entry.shard_sizes and not may_skip):
         return MISSING
     if not communicator.accepts(entry, call.name, lambda: call.fingerprint, is_training=call.is_training):
         return MISSING
-    if not entry.division:
+    if not entry.shard_sizes:
         communicator.start_fast_forward()
-    elif sum(entry.division.values()) != call.rows:
+    elif sum(entry.shard_sizes.values()) != call.rows:
         return MISSING
     result = call.take(entry)
     if result is not MISSING:
@@ -327,13 +327,13 @@ def _result_from_entry(call: ShardableCall, entry: LogEntry) -> Any:
         if has_own_shard and communicator.is_up_to_date:
             costs.call_timer.add("shared", call.work)
         else:
-            costs.call_timer.add("logged" if entry.division else "skipped", call.work)
+            costs.call_timer.add("logged" if entry.shard_sizes else "skipped", call.work)
         if not has_own_shard:
             communicator.profiler.add_remote_pass(call.signature, call.work)
-        if entry.division and communicator.is_up_to_date:
+        if entry.shard_sizes and communicator.is_up_to_date:
             communicator.profiler.add_sharded(call.signature)
-            costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
-            costs.num_shared += 1
+            costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_sharded else 0.0)
+            costs.num_sharded += 1
             costs.num_exchanges += 1
     return result
 

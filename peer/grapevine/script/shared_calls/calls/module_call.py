@@ -383,7 +383,7 @@ class ModuleCall(ShardableCall):
             return result, pack([], False)
         tensors = tensors_of(tree)
         chosen = self._select_eager_outputs(structure, [each.nbytes for each in tensors])
-        if not self.signature.costs.num_shared:
+        if not self.signature.costs.num_sharded:
             self.signature.costs.result_bytes = float(
                 sum(each.nbytes for each, is_eager in zip(tensors, chosen, strict=True) if is_eager)
             )
@@ -497,7 +497,7 @@ class ModuleCall(ShardableCall):
         return data, not has_nan
 
     def take(self, entry: LogEntry) -> Any:
-        sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
+        sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.shard_sizes).items()}
         try:
             data = split(entry.data)
         except ValueError:

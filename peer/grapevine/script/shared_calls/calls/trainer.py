@@ -213,7 +213,7 @@ class TrainerStep(ShardableCall):
             return MISSING
         for _, changes in unpacked:
             _apply_changes(self._metric_names, vars(self._trainer), changes)
-        sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
+        sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.shard_sizes).items()}
 
         def add(peer: int, gradients: Gradients) -> None:
             for rows in (rows for rows, source in sources.items() if source == peer):

@@ -150,7 +150,7 @@ class BottleneckAnalysis(NamedTuple):
         return FIXES[name].format(
             label=signature.label if is_training else f"{signature.label} in generation or evaluation",
             milliseconds=1000 * costs.seconds,
-            results=costs.result_bytes / max(costs.num_shared, 1) / 1e6,
+            results=costs.result_bytes / max(costs.num_sharded, 1) / 1e6,
             gradients=costs.trained_bytes / 1e6,
             slowdown=1 / costs.efficiency,
             fewer_bytes=self._all_reduce_advice(signature) if name == "gradients" else "",
@@ -189,7 +189,7 @@ class BottleneckAnalysis(NamedTuple):
             return "trials"
         if signature.sharding_spec.obstacle or signature.must_replicate:
             return "rows" if signature.sharding_spec.obstacle == ONE_SAMPLE else "whole"
-        is_first = signature.costs.num_calls - signature.costs.num_shared <= FIRST_CALLS
+        is_first = signature.costs.num_calls - signature.costs.num_sharded <= FIRST_CALLS
         awaits_check = signature.recheck_policy.is_urgent
         obstacle = self.plan.obstacles.get(signature.number, "trials" if is_first or awaits_check else "late")
         has_few_bytes = obstacle == "short" or (
@@ -204,7 +204,7 @@ class BottleneckAnalysis(NamedTuple):
     def _diagnose_slow_shards(self, signature: CallSignature) -> str:
         """Return the key of the bottleneck that explains why the shards of N peers take more than 1/N of the unsharded time."""
         sums = self.sums
-        team = self.plan.teams.get(signature.number)
+        team = self.plan.throughputs.get(signature.number)
         excess = sums["shards"] - sums["alone"] / self.num_machines
         if sums["shards again"] > excess:
             return "again"
@@ -226,7 +226,7 @@ class BottleneckAnalysis(NamedTuple):
         are_gradients = self.sums["link gradients"] > self.sums["link results"]
         if are_gradients:
             return "gradients" if costs.trained_bytes > SMALL_BYTES else "short"
-        return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
+        return "results" if costs.result_bytes > SMALL_BYTES * costs.num_sharded else "short"
 
     def _all_reduce_advice(self, signature: CallSignature) -> str:
         """Return the fix for a slow all-reduce: `--compress` with its estimated speedup if that helps, and otherwise larger batches."""

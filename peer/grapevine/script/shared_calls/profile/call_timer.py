@@ -27,7 +27,7 @@ class CallTimer:
         sharded_accounts: The seconds of all measured sharded intervals, per account.
         paces: The seconds per input element in each mode, or 0 if they are unknown.
         count: The number of completed intervals.
-        num_shared: How many of them were sharded.
+        num_sharded: How many of them were sharded.
         is_warm: Whether replicated intervals were measured after sharded ones, and so without warm-up effects.
     """
 
@@ -36,7 +36,7 @@ class CallTimer:
         self.sharded_accounts = defaultdict[str, float](float)
         self.paces = defaultdict[CallMode, float](float)
         self.count = 0
-        self.num_shared = 0
+        self.num_sharded = 0
         self.is_warm = False
         self._work = defaultdict[CallMode, float](float)
         self._last_mode: CallMode | None = None  # the mode of the last interval
@@ -57,7 +57,7 @@ class CallTimer:
             mode: CallMode = min(self._work, key=get_args(CallMode).index)
             self.count += 1
             if mode in ("shared", "logged"):
-                self.num_shared += 1
+                self.num_sharded += 1
             if mode == self._last_mode:
                 self._measure(mode)
             self._last_mode = mode
@@ -74,7 +74,7 @@ class CallTimer:
         self._recent.append(sum(self.accounts.values()) / sum(self._work.values()))
         if len(self._recent) + 1 >= (SHARDED_ITERATIONS if mode == "shared" else REPLICATED_ITERATIONS):
             self.paces[mode] = sorted(self._recent)[(len(self._recent) - 1) // 2]
-            if mode == "whole" and self.num_shared > 0:
+            if mode == "whole" and self.num_sharded > 0:
                 self.is_warm = True
         if mode == "shared":
             for account, seconds in self.accounts.items():

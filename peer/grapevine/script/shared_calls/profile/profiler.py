@@ -187,7 +187,7 @@ class Profiler:
 
     def add_shard(self, signature: CallSignature, fraction: float, seconds: float) -> None:
         """Record that this peer computed a shard, which is `fraction` of the batch, in `seconds`."""
-        speeds = self._view.plan.teams.get(signature.number, {})
+        speeds = self._view.plan.throughputs.get(signature.number, {})
         costs = signature.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
         self.add("alone", seconds / fraction * relative * costs.efficiency)
@@ -209,7 +209,9 @@ class Profiler:
 
     def add_remote_pass(self, signature: CallSignature, work: float) -> None:
         """Record a forward pass that other peers computed entirely."""
-        fastest = max([signature.costs.replicated_rate, *self._view.plan.teams.get(signature.number, {}).values()])
+        fastest = max(
+            [signature.costs.replicated_rate, *self._view.plan.throughputs.get(signature.number, {}).values()]
+        )
         self.add("alone", work * signature.costs.factor / fastest if fastest else 0.0)
 
     def gap(self) -> float:
@@ -238,7 +240,7 @@ class Profiler:
     def _time_step(self) -> None:
         """Pass the step that just ended to the step timer and the bypass policy."""
         step = _increase(self._at_timed, self._at_step)
-        has_local_peers = self.num_local > 1 and (self._view.plan.is_worth or step["replies with company"] > 0)
+        has_local_peers = self.num_local > 1 and (self._view.plan.is_worth_sharding or step["replies with company"] > 0)
         way: StepMode
         if step["sharded calls"]:
             way = "sharded"
@@ -271,7 +273,7 @@ class Profiler:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
         self._view = view
         now = time.monotonic()
-        self.add("replies with company", 1 if view.plan.is_worth else 0)
+        self.add("replies with company", 1 if view.plan.is_worth_sharding else 0)
         self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
             known = self._obstacles | view.plan.obstacles
@@ -417,7 +419,7 @@ class Profiler:
         """
         sums = self._at_step
         replicated = sum(
-            sums[replicated_account(signature)] for signature in self.signatures if not signature.costs.num_shared
+            sums[replicated_account(signature)] for signature in self.signatures if not signature.costs.num_sharded
         )
         if not 0 < sums["alone"] < replicated:
             return steps_message(num_steps, sums["all"], self.num_machines, sums["own rows"], sums["rows"])

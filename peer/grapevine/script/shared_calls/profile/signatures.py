@@ -40,7 +40,7 @@ class CallStatistics:
         work: The number of input elements of that forward pass.
         trained_bytes: The size of the module's gradients.
         num_calls: The number of forward passes so far.
-        num_shared: How many of them were sharded.
+        num_sharded: How many of them were sharded.
         max_rows: How many samples fit into the device's memory, or 0 if it never ran out of memory.
         num_sums: The number of all-reduces so far.
         num_exchanges: The number of other exchanges so far.
@@ -58,7 +58,7 @@ class CallStatistics:
         self.work = 0
         self.trained_bytes = 0
         self.num_calls = 0
-        self.num_shared = 0
+        self.num_sharded = 0
         self.max_rows = 0
         self.num_sums = 0.0
         self.num_exchanges = 0.0
@@ -148,7 +148,7 @@ class CallStatistics:
             min_rows: The smallest allowed shard size.
             steps: The optimizer steps since the first forward pass. One all-reduce per step is assumed until one is measured.
         """
-        if count := self.num_shared:
+        if count := self.num_sharded:
             exchanges = (self.num_exchanges + self.num_sums) / count
             results = self.result_bytes / count
             gradients = self.gradient_bytes / count
@@ -171,7 +171,7 @@ class CallStatistics:
             gradients,
             self.max_rows,
             self.call_timer.count,
-            self.call_timer.num_shared,
+            self.call_timer.num_sharded,
             self._obstacle(results),
         )
 

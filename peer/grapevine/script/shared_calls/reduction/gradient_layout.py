@@ -37,8 +37,8 @@ class GradientLayout:
         self.parameters = parameters[::-1]
         self.stops = [*accumulate(each.numel() for each in self.parameters)]
         self.size = self.stops[-1] + len(parameters)
-        is_half = 4 * self.size > SMALL_BYTES and all(each.dtype is torch.bfloat16 for each in parameters)
-        self.dtype = torch.bfloat16 if is_half else torch.float32
+        is_bfloat16 = 4 * self.size > SMALL_BYTES and all(each.dtype is torch.bfloat16 for each in parameters)
+        self.dtype = torch.bfloat16 if is_bfloat16 else torch.float32
         devices = {each.device for each in parameters}
         self.device = devices.pop() if len(devices) == 1 else None
         self.is_streamed = 4 * self.size > STREAMED_BYTES and self.device is not None

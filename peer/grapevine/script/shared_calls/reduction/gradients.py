@@ -352,13 +352,13 @@ class PendingGradients:
 
         name = f"{GRADIENTS} {number_of([(one.signature.number, one.rows) for one in passes], layout.stops)}"
         digest = fingerprint(self._communicator.settings, (), [each for one in passes for each in one.grad_outputs])
-        division = dict(sorted(rows.items()))
+        shard_sizes = dict(sorted(rows.items()))
         num_flags = len(layout.parameters)
         return AllReduceRequest(
             name,
             passes[0].signature.number,
             self._communicator.drift.widen(digest),
-            division,
+            shard_sizes,
             layout.size,
             fill,
             seconds,

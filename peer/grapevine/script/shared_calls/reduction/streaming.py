@@ -110,8 +110,8 @@ class GradientStreamer:
         if self._network is not None:  # without --trusted-network, no message can make this process listen
             self._network.follow(plan, self._communicator.slot, device)
             if self._network.is_ready_soon:  # the speed of gRPC must not decide whether sharding pays
-                for kind in self._communicator.profiler.signatures:
-                    kind.costs.call_timer.skip()
+                for signature in self._communicator.profiler.signatures:
+                    signature.costs.call_timer.skip()
 
     def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
         """Return pinned memory for transfers to and from the daemon, or None if this device or role needs none."""
