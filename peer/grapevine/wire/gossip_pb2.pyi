@@ -64,7 +64,7 @@ class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_State.ValueType
     STATE_DRAINING: _State.ValueType  # 5
     """It is about to exit."""
     STATE_RESTING: _State.ValueType  # 6
-    """Only in a StatusReply: it trains, but the others make the steps without it, because that is faster."""
+    """Only in a StatusReply: it is idle, because the other peers train faster without it."""
 
 class State(_State, metaclass=_StateEnumTypeWrapper):
     """The state of a member."""
@@ -81,7 +81,7 @@ STATE_FINISHED: State.ValueType  # 4
 STATE_DRAINING: State.ValueType  # 5
 """It is about to exit."""
 STATE_RESTING: State.ValueType  # 6
-"""Only in a StatusReply: it trains, but the others make the steps without it, because that is faster."""
+"""Only in a StatusReply: it is idle, because the other peers train faster without it."""
 Global___State: _TypeAlias = State  # noqa: Y015
 
 @_typing.final
@@ -292,10 +292,10 @@ class Verdict(_message.Message):
     field: _builtins.str
     """Empty if the sender accepts. Otherwise what differs, for instance run, protocol, num_peers, or the name of a setting."""
     sentence: _builtins.str
-    """The explanation for people, in one sentence."""
+    """A human-readable error message."""
     socket_name: _builtins.str
-    """From the accepting peer only: the name of the Unix socket on which it waits for a local connection (peer/grapevine/transport/local.py), in the
-    abstract namespace. Empty if there is none.
+    """From the accepting peer only: the name of the Unix socket on which it waits for a local connection (peer/grapevine/transport/local.py),
+    in the abstract namespace. Empty if there is none.
     """
     def __init__(
         self,
@@ -500,7 +500,7 @@ Global___ClosedRounds: _TypeAlias = ClosedRounds  # noqa: Y015
 
 @_typing.final
 class Share(_message.Message):
-    """The part of recent time or of recent rounds for which one peer is the cause."""
+    """The fraction of recent time or of recent rounds that is attributed to one peer."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -526,7 +526,7 @@ Global___Share: _TypeAlias = Share  # noqa: Y015
 
 @_typing.final
 class ScriptStatus(_message.Message):
-    """What a machine that runs a script publishes about it, for people."""
+    """The status of a peer's training script, for monitoring."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -585,38 +585,38 @@ class ScriptStatus(_message.Message):
     TIME_PARTS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     host: _builtins.str
-    """The name of the computer, without its domain."""
+    """The host name, without its domain."""
     device: _builtins.str
     """Where the trained parameters are, as in "cuda:2 NVIDIA A100". Empty before the first step."""
     state: _builtins.str
     """One of the states in peer/grapevine/members/script_status.py."""
     problem: _builtins.str
-    """Why the script differs or is left out, as a sentence without its subject. Empty in other states."""
+    """Why the script diverged or was excluded, as a sentence without its subject. Empty in other states."""
     part: _builtins.float
-    """Which part of the largest call, or of each batch, this machine computes."""
+    """This peer's shard, as a fraction of the largest forward pass or of each batch."""
     gain: _builtins.float
-    """How many times as fast as the fastest machine alone the machines have made the recent steps."""
+    """The speedup of recent steps over the fastest peer training alone."""
     limit: _builtins.str
-    """The largest limit of the gain, as in peer/grapevine/members/script_status.py. Empty if the gain is good."""
+    """The main bottleneck: one of the names in peer/grapevine/members/script_status.py. Empty if the speedup is good."""
     reason: _builtins.str
-    """The same as a sentence, with its cure."""
+    """A description of the bottleneck, with a suggested fix."""
     counter: _builtins.str
-    """What counts the progress: Trainer, Lightning, Ignite or "tqdm bar". Empty if the progress is unknown."""
+    """The source of `progress`: Trainer, Lightning, Ignite or "tqdm bar". Empty if the progress is unknown."""
     progress: _builtins.float
-    """Which part of the training is done, in [0, 1]."""
+    """The completed fraction of the training, in [0, 1]."""
     seconds_left: _builtins.float
     """An estimate of the seconds until the end. NaN if there is none."""
     @_builtins.property
     def recomputed(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """For each other machine, how many of its rows this one had to compute."""
+        """For each other peer, how many of its samples this peer had to compute."""
 
     @_builtins.property
     def time_parts(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """The seconds of each part of the time since the start, as in peer/grapevine/members/script_status.py. Only with shared calls."""
+        """The default engine's time breakdown since the start, in seconds. peer/grapevine/members/script_status.py lists the keys."""
 
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Absence]:
-        """With private data: the sites without which the training has gone on, as this peer has seen it."""
+        """In federated training: the sites that were absent while training continued, according to this peer."""
 
     def __init__(
         self,
@@ -661,19 +661,19 @@ class Absence(_message.Message):
     site: _builtins.int
     """The id of its peer."""
     seconds: _builtins.float
-    """For how long the others have trained without it, in all."""
+    """For how long the others have trained without it, in total."""
     steps: _builtins.int
-    """How many steps they have made in this time."""
+    """How many steps they took in this time."""
     cause: _builtins.str
-    """Why it is missing now, as in peer/grapevine/members/absence.py. Empty if it has returned."""
+    """Why it is missing now: one of the causes in peer/grapevine/members/absence.py. Empty if it has returned."""
     last_seconds: _builtins.float
-    """The seconds of its present or last absence."""
+    """The seconds of its current or last absence."""
     last_steps: _builtins.int
     """The steps of this absence."""
     steps_since: _builtins.int
     """The steps of the run since its return."""
     host: _builtins.str
-    """The name of its computer. Empty if it has never joined."""
+    """Its host name. Empty if it has never joined."""
     def __init__(
         self,
         *,
@@ -696,7 +696,7 @@ Global___Absence: _TypeAlias = Absence  # noqa: Y015
 
 @_typing.final
 class Digest(_message.Message):
-    """Statistics that a member publishes about itself, for people. "Recent" means since its previous record, and at least one round."""
+    """Statistics that a member publishes about itself, for monitoring. "Recent" means since its previous record, and at least one round."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -779,7 +779,7 @@ class Digest(_message.Message):
     neighbor_distance: _builtins.float
     """Root mean square distance to the models of the neighbours in the latest exchange."""
     computing: _builtins.float
-    """The next four are parts of the time of recent rounds, in [0, 1]. This one: until the peer finished its batch or the round closed."""
+    """The next four are fractions of the time of recent rounds, in [0, 1]. This one: until the peer finished its batch or the round closed."""
     waiting: _builtins.float
     """From then until the round closed."""
     exchanging: _builtins.float
@@ -787,24 +787,24 @@ class Digest(_message.Message):
     mixing: _builtins.float
     """In the computations of the algorithm itself."""
     finished_fraction: _builtins.float
-    """The part of its batches that the member finished in recent rounds."""
+    """The fraction of its batches that the member finished in recent rounds."""
     max_staleness: _builtins.int
     """Largest staleness of an applied gradient, in updates."""
     waits_seconds: _builtins.float
     """The seconds for which the open round has waited for them."""
     rounds_alone: _builtins.int
-    """The number of latest rounds in a row in which all exchanges failed."""
+    """The number of consecutive rounds, up to the latest, in which all exchanges failed."""
     @_builtins.property
     def closed_rounds(self) -> Global___ClosedRounds:
         """Closed rounds since the start."""
 
     @_builtins.property
     def waited_for(self) -> _containers.RepeatedCompositeFieldContainer[Global___Share]:
-        """The peers for which the member waited, each with its part of the time of recent rounds. At most the eight longest."""
+        """The peers for which the member waited, each with its fraction of the time of recent rounds. At most the eight longest."""
 
     @_builtins.property
     def closed_by(self) -> _containers.RepeatedCompositeFieldContainer[Global___Share]:
-        """The peers that closed recent rounds first, each with its part of these rounds; the member itself counts. At most eight."""
+        """The peers that closed recent rounds first, each with its fraction of these rounds; the member itself counts. At most eight."""
 
     @_builtins.property
     def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -812,7 +812,7 @@ class Digest(_message.Message):
 
     @_builtins.property
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """Figures without a field of their own (peer/grapevine/monitoring/report/figures.py). At most 32."""
+        """Metrics without a field of their own (peer/grapevine/monitoring/report/figures.py). At most 32."""
 
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Digest.Link]:
@@ -882,7 +882,9 @@ Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015
 
 @_typing.final
 class Proposal(_message.Message):
-    """The view (set of members) over which a peer proposes to sum, and the training state of the peer; see peer/grapevine/protocols/gossip/views.py."""
+    """The view (set of members) over which a peer proposes to all-reduce, and the training state of the peer; see
+    peer/grapevine/protocols/gossip/views.py.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -900,7 +902,7 @@ class Proposal(_message.Message):
     round: _builtins.int
     """The round that begins with the state."""
     finished_in: _builtins.int
-    """The id of the view whose sum produced the state."""
+    """The id of the view whose all-reduce produced the state."""
     def __init__(
         self,
         *,
@@ -920,8 +922,8 @@ Global___Proposal: _TypeAlias = Proposal  # noqa: Y015
 
 @_typing.final
 class Member(_message.Message):
-    """The record that a member publishes about itself; see peer/grapevine/members/records.py. Only the process that holds the slot changes it. Peers
-    forward it.
+    """The record that a member publishes about itself; see peer/grapevine/members/records.py. Only the process that holds the slot changes it.
+    Peers forward it.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -948,7 +950,7 @@ class Member(_message.Message):
     version: _builtins.int
     """Grows with every change. The record with the greater (incarnation, version) is the newer one."""
     process: _builtins.int
-    """The process, as in its Hello."""
+    """Identifies the process, and changes when the peer restarts. Equal to `Hello.process`."""
     state: Global___State.ValueType
     """The state of the member."""
     address: _builtins.str
@@ -960,7 +962,7 @@ class Member(_message.Message):
     age_seconds: _builtins.float
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
     machine: _builtins.str
-    """The host name of the machine of a script, by which it recognises its slot after a restart. Empty for a task."""
+    """The host name, by which a script's peer recognises its slot after a restart. Empty for a task."""
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Neighbours to which the member should have a link but has none."""
@@ -975,7 +977,7 @@ class Member(_message.Message):
 
     @_builtins.property
     def proposal(self) -> Global___Proposal:
-        """The view that the member proposes. Only for algorithms that sum over all members."""
+        """The view that the member proposes. Only for algorithms that all-reduce over all members."""
 
     @_builtins.property
     def loop(self) -> Global___LoopProgress:
@@ -1010,7 +1012,7 @@ Global___Member: _TypeAlias = Member  # noqa: Y015
 
 @_typing.final
 class LoopProgress(_message.Message):
-    """How far the training loop of a script is."""
+    """The progress of a script's training loop."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1042,11 +1044,11 @@ class LoopProgress(_message.Message):
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
-    """How many steps the script has made or skipped. Those in which a small site only follows count too."""
+    """How many steps the script has taken or skipped. Those in which a small site only follows count too."""
     speed: _builtins.float
-    """Whole batches per second, from which all members size their parts. Lower while the script is behind; 0: unknown."""
+    """Throughput in full batches per second, which determines the shard sizes. Lower while the script is behind; 0: unknown."""
     is_skipping: _builtins.bool
-    """Whether the script skips its steps, so that it takes no part of the batches."""
+    """Whether the script skips its steps, so that it gets no shard."""
     num_ended: _builtins.int
     """How many training loops the script has ended whose steps are all in the model of the member."""
     mean: _builtins.int
@@ -1054,7 +1056,7 @@ class LoopProgress(_message.Message):
     checksum: _builtins.int
     """The CRC-32 of this mean."""
     began: _builtins.int
-    """The steps from which all scripts count on after this mean."""
+    """The steps from which all scripts continue counting after this mean."""
     rounds: _builtins.int
     """The other fields are for sites with their own data. `steps`, divided by the steps of a round."""
     measured: _builtins.int
@@ -1183,8 +1185,8 @@ Global___Trace: _TypeAlias = Trace  # noqa: Y015
 
 @_typing.final
 class Part(_message.Message):
-    """A part of a message that an engine sends to one neighbour: see shared_calls.proto, shared_batches.proto and
-    peer/grapevine/protocols/gossip/broadcast.py. The parts of a message follow each other.
+    """A fragment of a message that an engine sends to one neighbour: see shared_calls.proto, shared_batches.proto and
+    peer/grapevine/protocols/gossip/broadcast.py. The fragments of a message are consecutive.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1194,7 +1196,7 @@ class Part(_message.Message):
     data: _builtins.bytes
     """At most 48 KiB."""
     last: _builtins.bool
-    """Whether this is the last part of the message."""
+    """Whether this is the last fragment of the message."""
     def __init__(
         self,
         *,
@@ -1340,7 +1342,7 @@ Global___InviteRequest: _TypeAlias = InviteRequest  # noqa: Y015
 
 @_typing.final
 class Invitation(_message.Message):
-    """What a new machine needs to join the run."""
+    """What a new peer needs to join the run."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1356,7 +1358,7 @@ class Invitation(_message.Message):
     is_joining: _builtins.bool
     """Whether the peer itself still joins the run. Then only the options and the addresses are reliable."""
     release: _builtins.str
-    """Version of Grapevine, as in Hello."""
+    """Version of Grapevine."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"host:port" of each slot, empty if it is unknown."""
@@ -1367,7 +1369,7 @@ class Invitation(_message.Message):
 
     @_builtins.property
     def machines(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The host name of each slot, as in its record."""
+        """The host name of each slot."""
 
     @_builtins.property
     def lost_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1439,7 +1441,7 @@ class Neighbor(_message.Message):
     missed: _builtins.int
     """Exchanges with the neighbour that failed."""
     data_plane: _builtins.str
-    """What transfers vectors on the present link: grpc, or local (shared memory)."""
+    """What transfers vectors on the current link: grpc, or local (shared memory)."""
     messages_behind: _builtins.int
     """Messages of the algorithm `relay` for which the neighbour has not confirmed the receipt. Absent for other algorithms."""
     route: _builtins.str
@@ -1575,11 +1577,11 @@ class StatusReply(_message.Message):
     seconds: _builtins.float
     """Seconds of training."""
     chunks_finished: _builtins.int
-    """Chunks whose gradient is in an update."""
+    """Micro-batches whose gradient is in an update."""
     samples: _builtins.int
     """Samples whose gradient is in an update."""
     samples_redone: _builtins.int
-    """Samples computed a second time because a round closed in the middle of their chunk."""
+    """Samples computed a second time because a round closed in the middle of their micro-batch."""
     samples_nonfinite: _builtins.int
     """Samples ignored because their gradient was not finite."""
     samples_abandoned: _builtins.int
@@ -1591,9 +1593,9 @@ class StatusReply(_message.Message):
     consensus_distance: _builtins.float
     """Root mean square distance to the models of the neighbours in the latest exchange."""
     idle_fraction: _builtins.float
-    """Part of the time in which the trainer was idle."""
+    """The fraction of the time in which the trainer was idle."""
     finished_fraction: _builtins.float
-    """The part of its batches that the peer finished before its rounds closed."""
+    """The fraction of its batches that the peer finished before its rounds closed."""
     max_staleness: _builtins.int
     """Largest staleness of an applied gradient, in updates."""
     bytes_sent: _builtins.int
@@ -1605,7 +1607,7 @@ class StatusReply(_message.Message):
     metrics_port: _builtins.int
     """Port of the Prometheus metrics. 0 if there is none."""
     fingerprint: _builtins.str
-    """The fingerprint of the model, as in the Hello."""
+    """A hash of the names, shapes and dtypes of the model's parameters."""
     seconds_computing: _builtins.float
     """The next four add up to the time since training began. This one: seconds in which the trainer computed."""
     seconds_waiting: _builtins.float
@@ -1621,11 +1623,11 @@ class StatusReply(_message.Message):
     samples_clock: _builtins.int
     """Samples in all updates of the cluster, according to this peer. The schedule of the learning rate uses it."""
     process: _builtins.int
-    """The process, as in its Hello."""
+    """Identifies the process, and changes when the peer restarts. Equal to `Hello.process`."""
     rounds_alone: _builtins.int
-    """The number of latest rounds in a row in which all exchanges failed."""
+    """The number of consecutive rounds, up to the latest, in which all exchanges failed."""
     gain_reason: _builtins.str
-    """Why peers that share their batches are not much faster than one of them. Empty if they are."""
+    """The bottleneck, if sharding the batches gives little speedup over a single peer. Otherwise empty."""
     only_forwards: _builtins.bool
     """Whether it is a standalone forwarder. Then only forwarded_peers is set besides this field."""
     @_builtins.property
@@ -1638,7 +1640,7 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """Figures without a field of their own (peer/grapevine/monitoring/report/figures.py)."""
+        """Metrics without a field of their own (peer/grapevine/monitoring/report/figures.py)."""
 
     @_builtins.property
     def forwarded_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1714,11 +1716,11 @@ class SnapshotRequest(_message.Message):
     tag: _builtins.int
     """A random number, which each frame of the answer contains."""
     complete: _builtins.bool
-    """True: the answer is everything that a peer needs to continue after the current round, as bytes (peer/grapevine/checkpoints/snapshot.py). False: the
-    answer is the vector, as float32.
+    """True: the answer is everything that a peer needs to continue after the current round, as bytes
+    (peer/grapevine/checkpoints/snapshot.py). False: the answer is the vector, as float32.
     """
     of_script: _builtins.bool
-    """With `complete`: the answer is the state that the script of the peer has last saved for a machine that fast-forwards.
+    """With `complete`: the answer is the state that the script of the peer has last saved for a peer that fast-forwards.
     Without: the weights of the script after its next step.
     """
     question: _builtins.bytes
