@@ -146,10 +146,25 @@ class Schedule(Protocol):
         """
 
     def control_graph(self, round: int) -> Topology:
-        """Return the graph over which peers forward control messages in this round. It contains the edges of all its exchanges."""
+        """Return the graph over which peers forward control messages.
+
+        Args:
+            round: The round, counted from 0.
+
+        Returns:
+            A graph that contains the edges of all exchanges of this round.
+        """
 
     def links(self, round: int, peer: int) -> tuple[int, ...]:
-        """Return the peers to which this peer needs an open connection in this round."""
+        """Return the connections that a peer must keep open.
+
+        Args:
+            round: The round, counted from 0.
+            peer: The id of the peer.
+
+        Returns:
+            The ids of the peers to which it needs a connection in this round.
+        """
 
     def digest(self) -> str:
         """Return a hash of the whole schedule, which two peers compare when they connect."""

@@ -35,10 +35,23 @@ class Optimizer(Protocol):
     """The optimizer that changes the model of a peer with the gradients."""
 
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
-        """Make one step with the mean gradient scale * gradient [d]. The method may overwrite `gradient`."""
+        """Take one optimizer step with the mean gradient ``scale * gradient``.
+
+        Args:
+            gradient: The flat gradient [d]. The method may overwrite it.
+            samples_clock: The number of samples that the cluster has trained on, for the learning-rate schedule.
+            scale: The factor that turns `gradient` into a mean.
+        """
 
     def learning_rate(self, samples_clock: int) -> float:
-        """Return the learning rate of a plain SGD step. Only for algorithms with `plain_sgd`, as other optimizers have no single one."""
+        """Return the learning rate of a plain SGD step. Only for algorithms with `plain_sgd`, as other optimizers have no single one.
+
+        Args:
+            samples_clock: The number of samples that the cluster has trained on.
+
+        Returns:
+            The learning rate at this point of the schedule.
+        """
 
 
 @dataclass(slots=True)
@@ -89,9 +102,13 @@ class PeerState:
         self._origin, self.samples_clock = (round, samples_clock), samples_clock
 
     def end_round(self, round: int) -> None:
-        """Advance the sample clock to the end of this round, as if all peers had finished a full batch in each round.
+        """Advance the sample clock to the end of a round, as if all peers had finished a full batch in each round.
 
-        So the peers of a gossip algorithm compute the same learning rate without a message."""
+        This lets the peers of a gossip algorithm compute the same learning rate without communication.
+
+        Args:
+            round: The round, counted from 0.
+        """
         first, clock = self._origin
         self.samples_clock = clock + (round + 1 - first) * self.num_peers * self.batch_size * self.local_steps
 
@@ -291,7 +308,14 @@ class Algorithm(ABC):
         return {}
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:  # noqa: B027, most algorithms have none
-        """Continue with the state that `edges` returned before a restart. Raises any exception if it is invalid."""
+        """Restore this peer's own state from its checkpoint after a restart.
+
+        Args:
+            edges: The state that the method `edges` returned.
+
+        Raises:
+            Exception: An override may raise any exception if the state is invalid. Grapevine then rejects the checkpoint.
+        """
 
     def free_memory(self) -> None:  # noqa: B027, most algorithms need none
         """Free memory that received broadcast messages take, without a change of the model. It is never called while `round` runs."""
@@ -323,7 +347,15 @@ class Algorithm(ABC):
         return self.delivery is Delivery.EVERY_MESSAGE
 
     def contribution_scale(self, done: Accumulated) -> float:
-        """Return the factor for the gradient sum of this peer. With weighting `samples`, an unfinished batch gives a smaller step."""
+        """Return the factor that normalizes this peer's gradient sum.
+
+        Args:
+            done: The result of `Accumulate`.
+
+        Returns:
+            ``1 / batch_size`` with ``--weighting samples``, so that an unfinished batch gives a smaller step. Otherwise
+            ``1 / done.num_samples``. It is 0 if no sample was finished.
+        """
         if done.num_samples == 0:
             return 0.0
         return 1.0 / (self.state.batch_size if self.state.weighting == "samples" else done.num_samples)

@@ -120,7 +120,16 @@ class Exchange(NamedTuple):
 
     @classmethod
     def swap(cls, neighbors: Collection[int], vector: Tensor, phase: int = 0) -> Exchange:
-        """Return the atomic exchange in which each of these neighbours gets this vector, and sends one of the same size."""
+        """Build a symmetric exchange: each neighbour receives this peer's vector, and sends one of the same size.
+
+        Args:
+            neighbors: The ids of the peers to exchange with.
+            vector: The flat vector to send. It must not change until the exchange ends.
+            phase: The number of this exchange within the round, counted from 0.
+
+        Returns:
+            An atomic exchange, to yield or to pass to `accumulate_during`.
+        """
         return cls(
             phase, dict.fromkeys(neighbors, vector), dict.fromkeys(neighbors, vector.numel()), True, vector.dtype
         )
