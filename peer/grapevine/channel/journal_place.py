@@ -14,6 +14,8 @@ JOURNALS: Final = ".journal"
 class JournalPlace(NamedTuple):
     """The location of the journals, stored as a file in the command's temporary folder.
 
+    A journal records how a run changed the script's files, so that a restarted peer can undo these changes.
+
     Attributes:
         folder: The absolute path of the folder with the journals.
         is_writer: Whether the first script runs in the user's folder, and not in a private copy.

@@ -11,7 +11,7 @@ from grapevine.balancing.shards import ShardAssignment
 
 
 class Ready(NamedTuple):
-    """The loop built its model, and is about to read its first batch. It waits for `Start` or `Restore`.
+    """The loop is ready to join the other peers, possibly after a few steps alone. It waits for `Start` or `Restore`.
 
     Attributes:
         after: Identifies the optimizer and the parameter shapes of its last gradient.

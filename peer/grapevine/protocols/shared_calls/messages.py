@@ -16,6 +16,7 @@ from grapevine.wire.protobuf import ProtobufEncoding
 
 #: A script's logical clock: (training passes so far, other passes and steps since the last one), followed by the indices of nested passes
 #: and all-reduces. Positions sort in program order. An evaluation on only one peer does not shift the position of the next training pass.
+#: For example, (7, 0) is the seventh training pass, (7, 0, 1) its first nested pass, and (7, 1) the next event that does not train.
 Position: TypeAlias = tuple[Number, ...]
 #: The barrier before the first training pass, where the peers wait for each other and compare fingerprints.
 START: Final[Position] = (1,)
@@ -114,8 +115,8 @@ class ShardReport(NamedTuple):
         is_finite: Whether all values are finite.
         seconds: The sender's compute time.
         serial: The serial number of the last large all-reduce that the sender saw.
-        is_streamed: Whether the vector is still being computed. If a peer is then missing, its shard is not reassigned, and the entry has
-            no result.
+        is_streamed: Whether the vector is still being computed. If a peer is then missing, the leader cancels the all-reduce, and the
+            scripts retry it without streaming.
         num_exact: How many elements at the end of the vector must not be quantized.
         is_bfloat16: Whether the vector is bfloat16.
         group_size: How many processes on its host the sender can reach with torch.distributed.
@@ -261,7 +262,7 @@ class StepCost(NamedTuple):
         sharded_seconds: The same with sharding.
         num_steps: The number of steps.
         num_sharded: How many of them were sharded.
-        credit: How many seconds experiments with sharding may still lose.
+        credit: The remaining overhead budget, in seconds, for steps that measure whether sharding is faster.
         evaluation: The fraction of the time spent in shardable forward passes outside the steps.
     """
 
@@ -489,7 +490,7 @@ class ScriptRequest(NamedTuple):
         is_bfloat16: Whether that buffer holds bfloat16.
         saved: The path of the state that the `StateOffer` in `data` describes.
         signature_id: The call signature of the pass at `position`, if the script is about to compute it.
-        lead: The state that ends a fast-forward must be this many training passes ahead.
+        lead: The minimum number of training passes from `position` to the state to load, so that real batches precede that state.
         number: The sequence number, which the reply repeats.
         data: Encoded messages, packed by `join`: the `LogEntry` of each replicated pass, and any `ShardReport`,
             `StateOffer`, `SharedValue`, `FingerprintReport` or `Notice`.

@@ -16,7 +16,7 @@ SILENT_DECAY: Final = 0.998
 class PeerTable:
     """One peer's view of the other peers.
 
-    The driver maintains `local`, `num_transfers`, `delay`, `waited` and `round_trip`.
+    The daemon (daemon/shared_calls/driver.py) updates `local`, `num_transfers`, `delay`, `waited` and `round_trip`.
 
     Attributes:
         links: The connected peers.

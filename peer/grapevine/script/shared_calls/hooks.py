@@ -339,11 +339,11 @@ class TorchHooks:
                 call.communicator.profiler.breakdown.enter("fast_forward")
 
     def _run_call(self, call: ShardableCall) -> Any:
-        """Give a forward pass its position in the replicated log, run it, and return its result."""
+        """Assign a forward pass its position in the log, run it, and return its result."""
         communicator, pending, fast_forward = self.parts
         self._begin_training(call)
         self._watch_compiler()
-        pending.limit()
+        pending.limit()  # all-reduces early if the retained backward passes are too many or too large
         self._is_new = call.signature.costs.num_calls <= WATCHED_CALLS
         if call.is_training:
             self._unread.before_training_call()

@@ -1,4 +1,4 @@
-"""Assigns positions in the replicated log.
+"""Assigns positions in the log.
 
 Every peer runs the same script, so all peers number their events (forward passes and optimizer steps) identically. This number is the
 event's position.

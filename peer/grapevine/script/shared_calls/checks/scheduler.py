@@ -48,7 +48,7 @@ class CheckScheduler:
 
     def is_free(self, signature: CallSignature, module: nn.Module, *, is_training: bool) -> bool:
         """Return whether the budget does not apply: to the first check of a model or of its body, and after a fast-forward."""
-        if not signature.due:
+        if signature.due == 0:  # after a fast-forward
             return True
         if not (signature.is_first and signature.costs.num_calls <= FIRST_CALLS):
             return False
@@ -83,7 +83,7 @@ class CheckScheduler:
         return is_admitted
 
     def _needed_seconds(self, signature: CallSignature, *, is_training: bool, may_overdraw: bool) -> float:
-        """Return the balance that a check needs. That is its expected duration, which is unknown in the first call."""
+        """Return the seconds that the time budget must have left for a check: its expected duration, or infinity in the first call."""
         if signature.sharding_spec is None:
             return math.inf
         if may_overdraw and signature.sharding_spec.obstacle in (UNCHECKED, CONSTANT_OUTPUTS):

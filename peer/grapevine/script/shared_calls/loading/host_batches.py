@@ -38,7 +38,7 @@ MAX_BYTES: Final = 1 << 28
 SEND_SECONDS: Final = 0.1
 POLL_SECONDS: Final = 0.01
 ALIGNMENT: Final = 64
-# Private folders and the guard against stale weights replace this function later.
+# Bound at import, because Grapevine later patches `os.open` to intercept the script's file access.
 _open: Final = os.open
 
 
@@ -133,7 +133,7 @@ class HostBatches:
         return BatchDestination(ticket, sockets, (num_prefetched + 2) * len(self._paths))
 
     def take(self, ticket: BatchId, seconds: float) -> Any:
-        """Return a published value. Return None if it does not arrive in time, or if the first process has passed it."""
+        """Return a published value. Return None if it does not arrive in time, or if process 0 consumed it without sending it."""
         deadline = time.monotonic() + seconds
         with self._changed:
             while True:

@@ -186,7 +186,7 @@ class CallSignature:
         last_step: The most recent step in which it occurred.
         costs: Its measured costs.
         sharding_spec: How to shard it, or why that is impossible. None before the first shardability check.
-        due: The number of the forward pass that gets the first check, or the next one after a failure.
+        due: The number of the forward pass that gets the first check, or the next one after a failure. 0 forces a check.
         is_first: Whether it is the first signature of its module, or the first one that trains.
         unchecked_seconds: The duration of a forward pass before the first check.
         recheck_policy: Schedules additional checks while it is sharded.
