@@ -103,7 +103,7 @@ bench-scripts: $(VENV)/scripts-ready
 bench-goals: $(VENV)/scripts-ready
 	$(BIN)/python bench/goals.py $(GOALS)
 
-# Measure the time to a target loss for one machine, torch DDP and Grapevine (docs/reference/results.md); about 10 minutes
+# Measure the time to a target loss for one machine, torch DDP and Grapevine (docs/reference/results.md); about 15 minutes
 race: $(VENV)/run-ready
 	$(BIN)/python bench/race.py
 

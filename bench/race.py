@@ -28,6 +28,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
@@ -154,7 +155,9 @@ def run(entry: Entry, lr: float, seed: int, a: argparse.Namespace) -> dict[str, 
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "out.json"
         words = command(entry, lr, seed, a, out)
+        began = time.monotonic()
         done = subprocess.run(words, cwd=folder, capture_output=True, text=True, check=False, start_new_session=True)
+        command_seconds = time.monotonic() - began
         if not out.exists():
             raise SystemExit(f"{entry.key}: exit code {done.returncode}\n{done.stdout}{done.stderr}")
         full = json.loads(out.read_text())
@@ -162,7 +165,7 @@ def run(entry: Entry, lr: float, seed: int, a: argparse.Namespace) -> dict[str, 
     seconds = result["seconds_to_target"]
     reached = "target not reached" if seconds is None else f"{seconds:6.1f} s  accuracy {result['test_accuracy']:.3f}"
     print(f"{entry.key:28s} seed {seed}  lr {lr:<4g} {reached}  load {os.getloadavg()[0]:.1f}", flush=True)
-    return {**result, "lr": lr}
+    return {**result, "lr": lr, "command_seconds": command_seconds}
 
 
 def race(saved: ResultFile, wanted: list[Entry], a: argparse.Namespace) -> None:
@@ -222,25 +225,34 @@ class Results:
         times = [math.inf if run["seconds_to_target"] is None else run["seconds_to_target"] for run in runs]
         return statistics.median(times) if times else None
 
+    def command_seconds(self, entry: Entry) -> float:
+        """Return the median duration of the whole command, including startup."""
+        return statistics.median(float(run["command_seconds"]) for run in self.of(entry))
+
     def lr(self, entry: Entry) -> float | None:
         found = self._runs.get(f"lr {entry.tuned_as.key}")
         return None if found is None else found["lr"]
 
 
 def table(results: Results, peers: int) -> str:
-    """Return a Markdown table of the median time to the target loss and the speedup over one machine. The best cells are bold."""
+    """Return a Markdown table of the time to the target loss, the speedup over one machine, and the whole command in parentheses."""
     reference = results.seconds(Entry("alone", 1, "none"))
     measured = [method for method in NAMES if any(results.of(entry) for entry in entries([method], peers))]
     lines = [f"| {peers} peers | " + " | ".join(SCENARIOS.values()) + " |", "|---|" + "--:|" * len(SCENARIOS)]
     found = [
-        (row.name, [results.seconds(row.cells[s]) if s in row.cells else None for s in SCENARIOS])
+        (row, [results.seconds(row.cells[s]) if s in row.cells else None for s in SCENARIOS])
         for row in rows(measured, peers)
     ]
     columns = zip(*(seconds for _, seconds in found), strict=True)
     best = [min((seconds for seconds in column if seconds is not None), default=math.inf) for column in columns]
-    for name, seconds in found:
-        cells = [cell(mine, reference, least) for mine, least in zip(seconds, best, strict=True)]
-        lines.append(f"| {name} | " + " | ".join(cells) + " |")
+    for row, seconds in found:
+        cells = []
+        for scenario, mine, least in zip(SCENARIOS, seconds, best, strict=True):
+            text = cell(mine, reference, least)
+            if mine is not None and math.isfinite(mine):
+                text += f" ({results.command_seconds(row.cells[scenario]):.0f} s)"
+            cells.append(text)
+        lines.append(f"| {row.name} | " + " | ".join(cells) + " |")
     return "\n".join(lines)
 
 

@@ -28,7 +28,10 @@ def runs(key: str, *seconds: float | None) -> dict[str, dict[str, Any]]:
     """Return the results of several runs, in the format of the result file. key: the method, the number of machines and the scenario.
     seconds: how long each run needed to reach the target, None if it missed the target."""
     made: dict[str, dict[str, Any]] = {f"lr {key}": {"lr": 0.3, "grid": {}}}
-    return made | {f"{key} {i}": {"seconds_to_target": s, "test_accuracy": 0.9} for i, s in enumerate(seconds)}
+    return made | {
+        f"{key} {i}": {"seconds_to_target": s, "command_seconds": (s or 600) + 5, "test_accuracy": 0.9}
+        for i, s in enumerate(seconds)
+    }
 
 
 def test_the_table_reports_medians_and_speed_ups_over_one_machine(race: Any) -> None:
@@ -42,9 +45,9 @@ def test_the_table_reports_medians_and_speed_ups_over_one_machine(race: Any) -> 
         | runs("dpsgd 7 none", 58.0, 58.0, 58.0)
     )
     assert race.table(results, 8).splitlines()[2:] == [
-        "| one machine alone, PyTorch | 60 s, 1.0x | **60 s, 1.0x** | **60 s, 1.0x** |",
-        "| Grapevine, `dpsgd` | **30 s, 2.0x** | **59 s, 1.0x** | not reached |",
-        "| Grapevine, `dpsgd`, without the straggler | – | **58 s, 1.0x** | **58 s, 1.0x** |",
+        "| one machine alone, PyTorch | 60 s, 1.0x (65 s) | **60 s, 1.0x** (65 s) | **60 s, 1.0x** (65 s) |",
+        "| Grapevine, `dpsgd` | **30 s, 2.0x** (35 s) | **59 s, 1.0x** (64 s) | not reached |",
+        "| Grapevine, `dpsgd`, without the straggler | – | **58 s, 1.0x** (63 s) | **58 s, 1.0x** (63 s) |",
     ]
     assert "| dpsgd | 8 | one-4x | 0.3 | 2 of 3 runs | 90.0% |" in race.details(results, 8)
 
