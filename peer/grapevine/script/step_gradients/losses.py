@@ -10,10 +10,12 @@ machine, and all peers see the same value.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
+from statistics import fmean
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -100,14 +102,49 @@ class _Sum:
     samples: float
     is_mean: bool = False
     has_other_samples: bool = False
+    has_other_factor: bool = False  # a factor was not inversely proportional to the size, so a later match is chance
 
-    def is_total(self, term: Term, samples: float) -> bool:
-        """Return whether the term remains a sum."""
+    def is_total(self, term: Term, samples: float, *, is_accumulated: bool) -> bool:
+        """Return whether the term remains a sum. With gradient accumulation, `samples` is only the mean size of the micro-batches."""
+        is_inverse = math.isclose(term.factor * samples, self.first.factor * self.samples, rel_tol=1e-4)
+        self.has_other_factor |= not (is_inverse or is_accumulated)
         if samples != self.samples:
             self.has_other_samples = True
-            self.is_mean |= math.isclose(term.factor * samples, self.first.factor * self.samples, rel_tol=1e-4)
+            self.is_mean |= is_inverse and not self.has_other_factor
         self.is_mean |= term.divisor != self.first.divisor
         return not self.is_mean and (self.has_other_samples or not term.has_divisor)
+
+
+class _Multiplier:
+    """Finds out whether the script multiplies its loss by the batch size.
+
+    A constant can equal one size, so this needs two. A scheduled loss weight can equal several by chance, so most steps must agree.
+    """
+
+    def __init__(self) -> None:
+        self._is_batch_size = False
+        self._votes = 0  # the steps in which it was the batch size, minus those in which it was another number
+        self._last: tuple[float, list[float]] | None = None  # the size and the divisors in the last step that agreed
+
+    def is_batch_size(self, losses: list[list[Term]], samples: float) -> bool:
+        """Examine a step, given the terms of each micro-batch and the mean size of these. Return the verdict so far."""
+        if self._is_batch_size or not all(term.multipliers for term in losses[0]):
+            return self._is_batch_size
+        if not all(samples in _mean_multipliers(terms) for terms in zip(*losses, strict=False)):
+            self._votes -= 1
+            return False
+        self._votes += 1
+        divisors = [float(term.divisor) for term in losses[0]]
+        earlier_samples, earlier_divisors = self._last or (samples, divisors)
+        self._last = samples, divisors
+        # The divisors must be the same at both sizes, because `(mean * n) / n` is a mean.
+        self._is_batch_size = self._votes > 0 and earlier_samples != samples and earlier_divisors == divisors
+        return self._is_batch_size
+
+
+def _mean_multipliers(terms: tuple[Term, ...]) -> list[float]:
+    """Return the multipliers of one term, each averaged over the micro-batches."""
+    return [fmean(map(float, numbers)) for numbers in zip(*(term.multipliers for term in terms), strict=False)]
 
 
 class Losses:
@@ -129,9 +166,7 @@ class Losses:
         self._sums: dict[
             tuple[int, int, int], _Sum
         ] = {}  # by the optimizer, the number of terms, and the position among them
-        # For each optimizer, the last batch size by which the script has multiplied its loss, and the divisors of the terms then.
-        self._multiplied_by: dict[int, tuple[float, list[float]]] = {}
-        self._times_batch_size: set[int] = set()
+        self._multipliers: dict[int, _Multiplier] = defaultdict(_Multiplier)  # by the optimizer
         self._shapes: list[list[int]] | None = None  # in the last loss; None: the next backward pass reads them
         self._sizes: dict[float, list[list[int]]] = {}  # number of samples -> shapes
         self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
@@ -151,25 +186,17 @@ class Losses:
             return known, Weighting()
         each = samples / len(losses)
         self._compare_shapes(each, is_divided=samples < whole)
-        counts = [self._count(terms, each, optimizer, is_divided=samples < whole) for terms in losses]
-        if all(count is None for count in counts) or self._is_times_batch_size(losses[0], each, optimizer):
+        counts = [
+            self._count(terms, each, optimizer, is_divided=samples < whole, is_accumulated=len(losses) > 1)
+            for terms in losses
+        ]
+        if all(count is None for count in counts) or self._multipliers[optimizer].is_batch_size(losses, each):
             return known, Weighting(factor=(whole or samples) / samples)
         return known, Weighting(density=sum(each if count is None else count for count in counts) / samples)
 
-    def _is_times_batch_size(self, terms: list[Term], samples: float, optimizer: int) -> bool:
-        """Return whether the script multiplies its loss by the batch size. A constant can equal one size, so this needs two.
-
-        The divisors must be the same at both sizes, because `(mean * n) / n` is a mean."""
-        is_known = optimizer in self._times_batch_size
-        if not is_known and all(samples in map(float, term.multipliers) for term in terms):
-            divisors = [float(term.divisor) for term in terms]
-            earlier_samples, earlier_divisors = self._multiplied_by.get(optimizer, (samples, divisors))
-            self._multiplied_by[optimizer] = samples, divisors
-            if earlier_samples != samples and earlier_divisors == divisors:
-                self._times_batch_size.add(optimizer)
-        return optimizer in self._times_batch_size
-
-    def _count(self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool) -> float | None:
+    def _count(
+        self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool, is_accumulated: bool
+    ) -> float | None:
         """Return the number of values that a loss averages, or None if it is a sum."""
         counts, num_totals, num_over_samples = [], 0, 0
         for position, unread in enumerate(terms):
@@ -178,7 +205,7 @@ class Losses:
                 counts += [] if term.count is None else [float(term.count) * term.divisor]
                 continue
             known = self._sums.setdefault((optimizer, len(terms), position), _Sum(term, samples))
-            if known.is_total(term, samples):
+            if known.is_total(term, samples, is_accumulated=is_accumulated):
                 num_totals += 1
                 num_over_samples += term.shape != known.first.shape
             elif term.has_divisor:
