@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
-from statistics import fmean
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -144,7 +143,9 @@ class _Multiplier:
 
 def _mean_multipliers(terms: tuple[Term, ...]) -> list[float]:
     """Return the multipliers of one term, each averaged over the micro-batches."""
-    return [fmean(map(float, numbers)) for numbers in zip(*(term.multipliers for term in terms), strict=False)]
+    return [
+        sum(map(float, numbers)) / len(terms) for numbers in zip(*(term.multipliers for term in terms), strict=False)
+    ]
 
 
 class Losses:
