@@ -258,7 +258,11 @@ def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab
     (lab.home("carol") / "modules").mkdir()
     (lab.home("carol") / "modules/rare.py").touch()
     lab.start(f"exec python -m http.server --bind {lab.address('bob')} 7000", on="bob").wait_for("Serving")
-    done = lab.start(f"{RUN} train.py --epochs 3 --needs rare").finish()
+    run = lab.start(f"{RUN} train.py --epochs 3 --needs rare --until {lab.folder}/go")
+    run.wait_for("alice is excluded")  # otherwise carol can finish before alice's import fails
+    for name in ("go", "go.2"):
+        (lab.folder / name).touch()
+    done = run.finish()
     expected.check(done, lab.project)
     assert re.search("alice is excluded from the run: its .* lacks the module rare; add --install", done.err)
     assert re.search("bob is excluded from the run: it can't listen on port 7000: .* --port", done.err)
