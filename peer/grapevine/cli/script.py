@@ -69,6 +69,16 @@ Split = Annotated[
         rich_help_panel=SHARING,
     ),
 ]
+LossReduction = Annotated[
+    str | None,
+    typer.Option(
+        "--loss-reduction",
+        metavar="mean|sum",
+        help="With --split loader or ring-all-reduce: how the script's losses reduce over a batch. The gradients of the shards are "
+        "averaged for mean, and added for sum (default: inferred from the loss)",
+        rich_help_panel=SHARING,
+    ),
+]
 MinBatchNorm = Annotated[
     int | None,
     typer.Option(
@@ -191,6 +201,7 @@ def run(
     torchrun: Torchrun = None,
     log_dir: LogDir = None,
     split: Split = None,
+    loss_reduction: LossReduction = None,
     min_batch_norm: MinBatchNorm = None,
     full_precision: FullPrecision = None,
     trusted_network: TrustedNetwork = None,

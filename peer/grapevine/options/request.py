@@ -48,6 +48,7 @@ class ClusterRequest(NamedTuple):
     short_seconds: float = 0.0
     split: str | None = None
     whole_batches: bool = False
+    loss_reduction: str | None = None
     min_batch_norm: int = MIN_BATCH_NORM
     full_precision: bool = False
     trusts_network: bool = False

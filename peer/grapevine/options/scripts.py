@@ -146,6 +146,7 @@ class ScriptOptions:
             run=given.get("run"),
             split=given.get("split"),
             whole_batches=given.get("whole_batches", False),
+            loss_reduction=given.get("loss_reduction"),
             min_batch_norm=given.get("min_batch_norm", MIN_BATCH_NORM),
             full_precision=given.get("full_precision", False),
             trusts_network=given.get("trusted_network", False),
@@ -278,6 +279,8 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a dataset on each peer"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
+    if "loss_reduction" in given:
+        yield from _loss_reduction_conflicts(config, given)
     for name in (
         *("full_precision", "trusted_network", "resume_changed", "reload_data", "torchrun"),
         *("keep_training", "trust_optimizer", "mix_gradients"),
@@ -298,6 +301,18 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield "--trusted-network: this option has no effect with --compress; leave one of the two out"
     if given.get("compress") and given.get("full_precision"):
         yield "--full-precision: --compress quantizes the gradients; leave one of the two out"
+
+
+def _loss_reduction_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
+    if given["loss_reduction"] not in ("mean", "sum"):
+        yield f"--loss-reduction: use mean or sum, not {given['loss_reduction']!r}"
+    if given.get("whole_batches") or config.partition == "own":
+        yield "--loss-reduction: this option has no effect if each peer computes full batches; leave it out"
+    if config.algorithm == SHARED_BATCH:
+        if given.get("split") != "loader":
+            yield "--loss-reduction: this option needs --split loader"
+    elif config.algorithm != "ring-all-reduce" or config.local_steps > 1:
+        yield "--loss-reduction: of the gossip algorithms, only ring-all-reduce without --local-steps has this choice; leave it out"
 
 
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:

@@ -30,6 +30,7 @@ KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
 ONLY_OF_SCRIPTS = (
     *("split", "min_batch_norm", "full_precision", "trusted_network", "resume_changed", "reload_data", "announce"),
     *("torchrun", "mix_gradients", "site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm"),
+    "loss_reduction",
 )
 OF_LAUNCHERS = (
     *("local", "port", "join", "module", "log_dir"),

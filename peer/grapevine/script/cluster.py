@@ -314,6 +314,7 @@ class Cluster:
         )
         split.shards.num_cores = self.num_cores
         split.on_first_step = self._before_first_step
+        split.gradients.losses.declared_reduction = request.loss_reduction
         split.gradients.is_whole_process = self._optimizers is None
         for optimizer in self._optimizers or ():
             split.gradients.register(optimizer)

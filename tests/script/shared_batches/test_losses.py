@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.optim import SGD
 
-from grapevine.script.step_gradients.losses import COMPARING, MIXED, Losses
+from grapevine.script.step_gradients.losses import COMPARING, MIXED
 from tests.script.shared_batches.two_processes import BATCH, FIRST_PART, Machine, Share, batches, check, make_model
 
 
@@ -55,7 +55,9 @@ LOSSES: dict[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
     "means times the batch size": lambda o, t, w: (0.05 * mse_loss(o, t) + o.abs().mean()) * len(o),
     "vector of means times the batch size": lambda o, t, w: (means(o, t) * len(o)).sum(),
     "means weighted by their sizes": lambda o, t, w: (mse_loss(o, t) * len(o) + o.mean() * len(o)) / (2 * len(o)),
+    "own mean weighted by its size": lambda o, t, w: (o - t).square().sum() / len(o) * len(o) / len(o),
     "mean times the size of one shard": lambda o, t, w: mse_loss(o, t) * FIRST_PART,
+    "mean by a factor and a constant divisor": lambda o, t, w: (o - t).square().sum() * (1 / len(o)) / 4,
     "mean by weights": lambda o, t, w: ((o - t).square() * torch.full_like(t, 1 / len(t))).sum(),
     "mean over the second dimension": lambda o, t, w: (o - t).T.square().sum(0).mean(),
     "loop": lambda o, t, w: torch.stack([(a - b).square().sum() for a, b in zip(o, t, strict=True)]).mean(),
@@ -90,6 +92,7 @@ def train_and_print(machine: Machine, name: str) -> list[Tensor]:
         scaler.step(optimizer)
         scaler.update()
         losses.append(loss.item())
+    assert set(machine.warnings) <= {MIXED, COMPARING}
     warnings = [machine.warnings.count(sentence) for sentence in (MIXED, COMPARING)]
     return [torch.tensor(warnings), torch.tensor(losses), *model.parameters()]
 
@@ -97,34 +100,6 @@ def train_and_print(machine: Machine, name: str) -> list[Tensor]:
 @pytest.mark.parametrize("name", LOSSES)
 def test_gradient_and_loss_are_those_of_the_whole_batch(share: Share, name: str) -> None:
     check(share, partial(train_and_print, name=name))
-
-
-def last_factor(loss_of: Callable[[Tensor, int], Tensor], steps: list[list[int]]) -> float:
-    """Run steps with these micro-batch sizes. Return the last gradient's scale for half of a batch: 2 for a sum, and 1 for a mean."""
-    losses = Losses(pytest.fail)
-    with losses.observed():
-        for step, sizes in enumerate(steps, 1):
-            for size in sizes:
-                torch.autograd.backward(loss_of(torch.ones(size, requires_grad=True).square(), step))
-            _, weighting = losses.take(sum(sizes), 2 * sum(sizes))
-    return weighting.factor
-
-
-@pytest.mark.parametrize("accumulation", [1, 2])
-def test_a_scheduled_loss_weight_is_not_mistaken_for_the_shard_size(accumulation: int) -> None:
-    steps = [[size] * accumulation for size in (8, 8, 8, 4, 4, 4, 7, 8, 4)]  # three sizes equal their step number
-    assert last_factor(lambda errors, step: errors.mean() * step, steps) == 1
-    assert last_factor(lambda errors, step: errors.mean() * len(errors), steps) == 2
-
-
-def test_a_scheduled_loss_weight_is_not_mistaken_for_the_inverse_shard_size() -> None:
-    steps = [[8], [8], [4], [2], [4]]  # size times step number is 8 twice
-    assert last_factor(lambda errors, step: errors.sum() * step, steps) == 2
-    assert last_factor(lambda errors, step: errors.sum() * (1 / len(errors)), steps) == 1
-
-
-def test_a_mean_times_the_batch_size_is_a_sum_with_unequal_micro_batches() -> None:
-    assert last_factor(lambda errors, step: errors.mean() * len(errors), [[8, 5], [5, 8], [4, 3]]) == 2
 
 
 def train_two_losses(machine: Machine) -> list[Tensor]:

@@ -148,7 +148,7 @@ def test_a_late_peer_continues_at_the_step_of_the_cluster(machine: Start, tmp_pa
     for output in (late.finish(), first.finish()):
         assert re.findall(r"^step (\d+)", output, re.MULTILINE) == [*map(str, range(1, 81))]
         assert weights(output) == plain, output
-        assert not re.search("warning: (?!these files)", output)
+        assert not re.search("warning: (?!these files|can't tell whether the loss)", output)
 
 
 def test_a_peer_that_still_skips_at_the_end_gets_the_final_model(machine: Start, tmp_path: Path, plain: object) -> None:

@@ -83,6 +83,7 @@ class GossipLoop:
         self.batches.random.accelerators = gradients.accelerators
         # The weight of a site's gradient must not reveal the tokens or the class weights in its loss.
         gradients.losses.is_idle = request.has_own_data or not request.sums_gradients
+        gradients.losses.declared_reduction = request.loss_reduction
         gradients.sums_buffers = False
         self._daemon, self._request, daemon.on_lost = daemon, request, self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
