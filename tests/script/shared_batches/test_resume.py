@@ -137,7 +137,8 @@ def test_a_changed_script_and_another_engine_are_refused(machine: Start, folder:
 
 
 def test_a_late_peer_continues_at_the_step_of_the_cluster(machine: Start, tmp_path: Path, plain: object) -> None:
-    words, ready, go = (*QUIET, "--join", free_address(), str(SCRIPT)), tmp_path / "ready", tmp_path / "go"
+    words = *QUIET, "--loss-reduction", "mean", "--join", free_address(), str(SCRIPT)
+    ready, go = tmp_path / "ready", tmp_path / "go"
     first = machine(*words, WAIT="31", READY=str(ready), SLOW="31", GO=str(go))
     first.wait_for("^step 31 ")
     late = machine(*words)
@@ -148,7 +149,7 @@ def test_a_late_peer_continues_at_the_step_of_the_cluster(machine: Start, tmp_pa
     for output in (late.finish(), first.finish()):
         assert re.findall(r"^step (\d+)", output, re.MULTILINE) == [*map(str, range(1, 81))]
         assert weights(output) == plain, output
-        assert not re.search("warning: (?!these files|can't tell whether the loss)", output)
+        assert not re.search("warning: (?!these files)", output)
 
 
 def test_a_peer_that_still_skips_at_the_end_gets_the_final_model(machine: Start, tmp_path: Path, plain: object) -> None:
