@@ -106,6 +106,22 @@ def test_a_hidden_reduction_is_reported_and_can_be_declared(name: str) -> None:
         assert train(loss, steps, reduction) == ({reduction}, []), steps
 
 
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_a_weight_can_equal_the_shard_size_several_times(accumulation: int) -> None:
+    steps = [[size] * accumulation for size in (8, 8, 8, 4, 4, 4, 7, 8, 4)]  # three sizes equal their weight
+    assert train(lambda x, step: x.mean() * (step + 1), steps)[0] == {"mean"}
+    assert train(lambda x, step: x.mean() * len(x), steps) == ({"sum"}, [])
+
+
+def test_a_mean_times_the_batch_size_is_a_sum_with_unequal_micro_batches() -> None:
+    assert train(lambda x, step: x.mean() * len(x), [[8, 8], [8, 5], [5, 8], [4, 3]]) == ({"sum"}, [])
+
+
+def test_a_late_weight_does_not_inherit_the_power_of_a_divisor() -> None:
+    steps = [[8], [8], [4], [4], [4]]
+    assert train(lambda x, step: x.sum() / len(x) if step < 3 else x.mean() * 4, steps)[0] == {"mean"}
+
+
 def test_a_loss_that_never_had_a_full_batch_is_reported() -> None:
     assert train(lambda x, step: x.sum() * (1 / len(x)), [[4], [4]])[1] == [AMBIGUOUS.format("sum")]
     assert train(lambda x, step: x.sum() * (3 / len(x)), [[4], [4], [5]])[1] == [AMBIGUOUS.format("mean")]

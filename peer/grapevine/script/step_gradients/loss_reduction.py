@@ -40,7 +40,7 @@ class _ScalarHistory:
     """Finds out whether one scalar is the batch size (power 1), independent of it (0), or proportional to its inverse (-1).
 
     Args:
-        known: The invariant of each nonzero power that was found in this loss. All its scalars share and update it, so that one that
+        known: The invariant of each nonzero power that was found in this loss. Its multipliers share and update it, so that one that
             moves in the graph keeps its power.
 
     Attributes:
@@ -131,7 +131,7 @@ class ReductionInference:
     def __init__(self) -> None:
         known: dict[int, float] = {}
         # These caches serve as bounded default dictionaries.
-        self._scalar = lru_cache(MAX_HISTORIES)(lambda key: _ScalarHistory(known))
+        self._scalar = lru_cache(MAX_HISTORIES)(lambda key: _ScalarHistory(known if key[0].endswith("*") else {}))
         self._shape = lru_cache(MAX_HISTORIES)(lambda path: _ShapeHistory())
 
     def infer(self, losses: list[list[Term]], samples: float) -> Reduction:
