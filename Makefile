@@ -37,17 +37,19 @@ unit-fast: $(VENV)/test-ready
 # The next three targets together run each test with the marker `scripts` once. .ci/install names the Debian packages that they need.
 CLUSTERS := tests/launch
 TRACKERS := tests/script/test_trackers.py
+# MARKERS='scripts and not nightly' selects what CI runs for each commit
+MARKERS ?= scripts
 
 # Test training scripts of ten other frameworks, and edge cases of `grapevine run`: about 20 minutes. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file, and ONLY=WORD those with this word in their name
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 3 -m scripts --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
+	$(BIN)/pytest -n 4 -m '$(MARKERS)' --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
 
 # Test `grapevine run` through ssh and under Slurm, in network namespaces: about 10 minutes. It needs root.
 # ONLY=WORD runs only the tests with this word in their name
 test-clusters: $(VENV)/test-ready
-	$(BIN)/pytest -n 2 -m scripts $(CLUSTERS) -k '$(ONLY)'
+	$(BIN)/pytest -n 2 -m '$(MARKERS)' $(CLUSTERS) -k '$(ONLY)'
 
 # Test --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready

@@ -26,7 +26,8 @@ from tests.script.scripts.open_end import OpenEnd
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # Hypothesis must not report slow examples as errors, because their duration depends on the machine. Tests that hang are ended by pytest.
-hypothesis.settings.register_profile("any machine", deadline=None)
+# Only the nightly run draws new examples, so that a change does not fail because of an unrelated discovery.
+hypothesis.settings.register_profile("any machine", deadline=None, derandomize=not os.environ.get("TEST_RANDOM"))
 hypothesis.settings.load_profile("any machine")
 
 forks.preload()
@@ -47,6 +48,12 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let the marker `nightly` imply `scripts`."""
+    if item.get_closest_marker("nightly"):
+        item.add_marker("scripts")
 
 
 @pytest.fixture(scope="module", autouse=True)

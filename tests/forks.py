@@ -20,6 +20,7 @@ FOR_TESTS: Final = (
     "grapevine.launch.sessions.loop_daemon",
     "grapevine.launch.sessions.gossip_session",
     "grapevine.script.cluster",
+    "numpy.ma",
     "pytest",
 )
 #: The imports of the scripts in tests/script/scripts, which take 10 s or more.

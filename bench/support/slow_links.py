@@ -29,7 +29,6 @@ def address(number: int) -> str:
 def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
     """Create hosts for the duration of a `with` block, and yield the command prefix of each. `mbit=0` means unlimited bandwidth."""
     switch, *names = (f"grapevine-{os.getpid()}-{name}" for name in ("switch", *range(count)))
-    limit = f"root tbf rate {mbit}mbit burst 64kb latency 50ms"
     with ExitStack() as created:
         for name in (switch, *names):
             _run(f"ip netns add {name}")
@@ -41,10 +40,18 @@ def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
             _run(f"ip -n {name} address add {address(number)}/24 dev {INTERFACE}")
             _run(f"ip -n {name} link set {INTERFACE} up")
             _run(f"ip -n {name} link set lo up")
-            if mbit:
-                _run(f"tc -n {switch} qdisc add dev port{number} {limit}")
-                _run(f"tc -n {name} qdisc add dev {INTERFACE} {limit}")
-        yield [["ip", "netns", "exec", name] for name in names]
+        prefixes = [["ip", "netns", "exec", name] for name in names]
+        for prefix in prefixes if mbit else ():
+            limit(prefix, mbit)
+        yield prefixes
+
+
+def limit(host: list[str], mbit: int) -> None:
+    """Limit the bandwidth of the host with this command prefix, in both directions."""
+    cluster, _, number = host[-1].rpartition("-")
+    queue = f"root tbf rate {mbit}mbit burst 64kb latency 50ms"
+    _run(f"tc -n {cluster}-switch qdisc replace dev port{number} {queue}")
+    _run(f"tc -n {host[-1]} qdisc replace dev {INTERFACE} {queue}")
 
 
 def drop_incoming(host: list[str]) -> None:

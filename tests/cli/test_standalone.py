@@ -51,6 +51,7 @@ class Host:
     state = "training"
     has_reached_limit = False
     newer_peer: int | None = None
+    split = None
     resumed = ""
     task: Linear = Failing()
 

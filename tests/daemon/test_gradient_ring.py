@@ -22,6 +22,7 @@ from grapevine.protocols.gossip.effects import Accumulate, Accumulated, GetView,
 from grapevine.protocols.gossip.round import advance
 from grapevine.system.exit_codes import Fatal
 from grapevine.transport.client import PeerUnreachable
+from tests.daemon.allocations import Allocations
 
 SHAPES = (200, 130), (7,), (5,), (3,)
 SIZES = [*map(math.prod, SHAPES)]
@@ -54,8 +55,10 @@ def run_round(sites: list[Site], lost_at: int = -1) -> None:
         elif (lost_at := lost_at - 1) == -1:
             rounds, view, answer = rounds[:-1], View(1, view.members[:-1]), Inbox({}, {len(sites) - 1: "link_down"})
         else:
-            for i, j, vector in [(i, j, v.clone()) for i, each in enumerate(effects) for j, v in each.send.items()]:
-                effects[j].buffers[i].copy_(vector)
+            for i, j, vector in [
+                (i, j, v.numpy().copy()) for i, each in enumerate(effects) for j, v in each.send.items()
+            ]:
+                effects[j].buffers[i].numpy()[:] = vector
                 sites[i].num_bytes += vector.nbytes
             answer = Inbox({})
 
@@ -123,6 +126,25 @@ def test_compressed_means_add_up_to_the_exact_ones(count: int) -> None:
         total += common(sites, step).mean.values
     assert (total - values.mean(0)).norm() < 0.05 * values.mean(0).norm()
     assert sites[0].num_bytes / 60 < values[0].nbytes * 2 * (count - 1) / count / 9
+
+
+@pytest.mark.parametrize("lag", [0, 3])
+def test_steps_allocate_no_gradient_and_overwrite_none_that_a_straggler_needs(lag: int) -> None:
+    sites, values, counts = [Site(0), Site(1)], gradients(12), []
+    for site in sites:
+        site.log.skip_to((0, AFTER))  # there is no saved state, for which the log would keep its entries
+    for step in range(1, 12):
+        with (allocations := Allocations(values[0].nbytes // 2)):
+            sites[0].add(values[step], 2.0)
+            sites[0].wait(step)
+            run_round(sites)
+        counts.append(len(allocations.functions))
+        for site, at in zip(sites, (step, step - lag), strict=True):
+            if at > 0:
+                assert common([site], at).mean.values.equal(values[at])
+                site.log.reach((at + 1, 0), (at, 0))
+    assert counts[0] > 0
+    assert not any(counts[lag + 1 :])
 
 
 def test_a_script_that_is_too_far_behind_must_copy_a_state() -> None:

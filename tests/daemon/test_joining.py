@@ -215,10 +215,10 @@ def test_a_disconnected_process_stops_if_another_one_has_taken_its_slot() -> Non
             machines.start(i)
         await machines.until_rounds()
         old = machines.network.listening.pop("memory:2")
-        for i in (1, 3):
+        for i in (0, 1, 3, 4):
             wiring.cut(2, i)
         await asyncio.sleep(1)
-        for i in (1, 3):
+        for i in (0, 1, 3, 4):
             wiring.heal(2, i)
         new = machines.start(2, listen="memory:elsewhere")
         await machines.until_rounds()

@@ -120,7 +120,7 @@ async def test_one_local_step_of_plain_sgd_is_a_step_with_the_mean_gradient(monk
     expected = Rig(settings)
     await expected.run()
 
-    def one_local_step(config: Config, start: Tensor, optimizer: partial[Optimizer]) -> Accumulator:
+    def one_local_step(config: Config, start: Tensor, optimizer: partial[Optimizer], **_: bool) -> Accumulator:
         y = start.clone()
         local = LocalSteps(
             y,

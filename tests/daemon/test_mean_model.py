@@ -4,36 +4,46 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import partial
 from typing import cast
 
 import pytest
 import torch
 
-from grapevine.daemon.mean_model import PIECE, PREFIX, MeanModel
+from grapevine.daemon.mean_model import MeanModel, spanning_tree
+from grapevine.daemon.piece_streams import MAX_STREAMS, PIECE, PREFIX, WINDOW
 from grapevine.transport.base import Transport
 from grapevine_topology import build
+from tests.virtual.trainer import in_virtual_time
 
 SIZE = 2 * PIECE + 5
+LATENCY = 0.02
 
 
 class Network:
-    def __init__(self, topology: str, num_peers: int) -> None:
+    def __init__(self, topology: str, num_peers: int, size: int = SIZE) -> None:
         graph = build(topology, num_peers, seed=1)
         self.links = [set(graph.neighbors(peer)) for peer in range(num_peers)]
-        self.models = torch.randn(num_peers, SIZE, generator=torch.Generator().manual_seed(0))
+        self.models = torch.randn(num_peers, size, generator=torch.Generator().manual_seed(0))
         self.peers = [
-            MeanModel(peer, SIZE, cast(Transport, Links(self, peer)), partial(self.read, peer), 60.0)
+            MeanModel(peer, size, cast(Transport, Links(self, peer)), partial(self.read, peer), 60.0)
             for peer in range(num_peers)
         ]
         self.num_bytes = Counter[tuple[int, int]]()
+        self.piece_seconds = defaultdict[tuple[int, int], float](float)
+        self.free_at = defaultdict[tuple[int, int], float](float)
+        self.silent: set[int] = set()
+        self.most_queued = 0.0
+
+    def have(self, mean: torch.Tensor, *peers: int) -> bool:
+        return all((own := self.peers[j].received) is not None and own.equal(mean) for j in peers)
 
     async def read(self, peer: int, place: slice, round: int) -> torch.Tensor:
         return self.models[peer, place].clone()
 
     def deliver(self, sender: int, receiver: int, data: bytes) -> None:
-        if receiver in self.links[sender]:
+        if receiver in self.links[sender] and not self.silent & {sender, receiver}:
             self.num_bytes[sender, receiver] += len(data)
             assert self.peers[receiver].receive(sender, data) == ""
 
@@ -52,10 +62,15 @@ class Links:
         return self._network.links[self._peer]
 
     def send(self, peer: int, data: bytes) -> None:
-        asyncio.get_running_loop().call_soon(self._network.deliver, self._peer, peer, data)
+        network, ends, loop = self._network, (self._peer, peer), asyncio.get_running_loop()
+        seconds = 1e-6 + network.piece_seconds[ends] * len(data) / (4 * PIECE)
+        network.free_at[ends] = max(network.free_at[ends], loop.time()) + seconds
+        network.most_queued = max(network.most_queued, network.free_at[ends] - loop.time())
+        loop.call_at(network.free_at[ends] + LATENCY, network.deliver, *ends, data)
 
 
 @pytest.mark.parametrize("topology", ["ring", "star", "complete", "erdos-renyi"])
+@in_virtual_time
 async def test_all_get_the_mean_and_a_link_carries_one_model_in_each_direction(topology: str) -> None:
     network = Network(topology, 7)
     mean = await network.peers[0].compute(range(1, 7), 0)
@@ -64,31 +79,78 @@ async def test_all_get_the_mean_and_a_link_carries_one_model_in_each_direction(t
     assert max(network.num_bytes.values()) < 1.01 * 4 * SIZE
 
 
-@pytest.mark.parametrize("turns", range(2, 50, 6))
-async def test_a_peer_that_is_lost_meanwhile_is_at_most_missing_in_the_mean(turns: int) -> None:
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("hops", range(0, 18, 2))
+@in_virtual_time
+async def test_a_peer_that_is_lost_meanwhile_is_in_all_pieces_or_in_none(hops: int, is_silent: bool) -> None:
     network = Network("ring", 5)
     computing = asyncio.create_task(network.peers[0].compute(range(1, 5), 0))
-    for _ in range(turns):
-        await asyncio.sleep(0)
-    network.lose(2)
+    await asyncio.sleep(hops * LATENCY)
+    (network.silent.add if is_silent else network.lose)(1)
     mean = await computing
-    choices = network.models.mean(0), network.models[[0, 1, 3, 4]].mean(0)
-    for start in range(0, SIZE, PIECE):
-        assert any(
-            torch.allclose(mean[start : start + PIECE], each[start : start + PIECE], atol=1e-6) for each in choices
-        )
-    assert all(network.peers[j].received is not None and mean.equal(network.peers[j].received) for j in (1, 3, 4))  # type: ignore[arg-type]
+    models = network.models[[0, 2, 3, 4]] if network.peers[0].num_left_out else network.models
+    torch.testing.assert_close(mean, models.mean(0))
+    assert network.have(mean, 2, 3, 4)
+    await asyncio.sleep(200)
+    assert not any(each.uses(j) for each in network.peers for j in range(5))
 
 
+@in_virtual_time
+async def test_a_peer_that_breaks_each_attempt_is_left_out() -> None:
+    network = Network("ring", 5)
+    network.peers[2] = MeanModel(2, 7, cast(Transport, Links(network, 2)), partial(network.read, 2), 60.0)
+    mean = await network.peers[0].compute(range(1, 5), 0)
+    torch.testing.assert_close(mean, network.models[[0, 1, 3, 4]].mean(0))
+
+
+@in_virtual_time
+async def test_a_window_takes_one_round_trip_of_a_link_however_deep_the_tree_is() -> None:
+    now, seconds = asyncio.get_running_loop().time, []
+    for windows in (1, 3):
+        began = now()
+        await Network("ring", 8, windows * WINDOW * PIECE).peers[0].compute(range(1, 8), 0)
+        seconds.append(now() - began)
+    assert seconds[1] - seconds[0] == pytest.approx(2 * 2 * LATENCY, rel=0.05)
+
+
+@in_virtual_time
+async def test_a_slow_link_causes_no_timeout_and_no_long_queue_and_changes_no_bit() -> None:
+    slow, fast = (Network("ring", 5, 3 * WINDOW * PIECE) for _ in range(2))
+    slow.piece_seconds[1, 2] = slow.piece_seconds[2, 1] = 40.0
+    mean = await slow.peers[0].compute(range(1, 5), 0)
+    assert slow.have(await fast.peers[0].compute(range(1, 5), 0), *range(5))
+    slow.peers[1].mean = -mean
+    assert (await slow.peers[2].fetch(1)).equal(-mean)
+    assert slow.most_queued < 40.0 * (WINDOW + 1)
+    await asyncio.sleep(1)
+
+
+def test_the_tree_of_a_complete_graph_is_binary() -> None:
+    assert spanning_tree(0, dict.fromkeys(range(31), range(31))) == tuple(((j - 1) // 2, j) for j in range(1, 31))
+
+
+@in_virtual_time
+async def test_a_neighbor_cannot_fill_the_memory() -> None:
+    peer = Network("ring", 3).peers[0]
+    answers = [peer.receive(1, PREFIX + b'[0,[%d,"fetch",0,[]]]\n' % number) for number in range(MAX_STREAMS + 1)]
+    assert answers == [""] * MAX_STREAMS + ["it sent too many requests"]
+    answers = [peer.receive(1, PREFIX + b'[0,[0,"data",0,[]]]\n1234') for _ in range(WINDOW + 1)]
+    assert answers == [""] * WINDOW + ["it sent too many pieces of a model"]
+    await asyncio.sleep(1)
+
+
+@in_virtual_time
 async def test_a_late_peer_fetches_the_mean_from_a_neighbor() -> None:
     network = Network("ring", 3)
     network.peers[1].mean = network.models[1]
     assert (await network.peers[0].fetch(1)).equal(network.models[1])
+    await asyncio.sleep(1)
 
 
+@in_virtual_time
 async def test_damaged_messages_raise_no_error() -> None:
     network, chance = Network("ring", 3), random.Random(0)
-    valid = b'[0,[1,"put",%d,0,[2]]]\n' % (2 * PIECE) + bytes(20)
+    valid = b'[0,[0,"reduce",0,[[0,2]]]]\n' + bytes(20)
     assert network.peers[0].receive(1, PREFIX + valid) == ""
     answers = set()
     for _ in range(300):
@@ -99,3 +161,4 @@ async def test_damaged_messages_raise_no_error() -> None:
     assert {"it sent an invalid message", "it sent an invalid piece of a model"} <= answers
     for each in network.peers:
         each.close()
+    await asyncio.sleep(200)

@@ -96,9 +96,10 @@ async def test_a_restarted_peer_continues_with_the_state_of_a_neighbour(
     assert all(peer.control.coordination.is_alive(RESTARTED) for peer in others)
     monkeypatch.setattr(SwitchableTask, "trains", False)
     await asyncio.gather(*(_until_round(peer, peer.runner.totals.round + 15) for peer in run.rig.peers))
+    async with asyncio.timeout(30):  # on a busy computer, an exchange takes several rounds
+        while torch.stack([peer.runner.master.params for peer in run.rig.peers]).std(dim=0).max() >= 0.02:
+            await asyncio.sleep(0.005)
     await run.stop(task)
-    spread = torch.stack([peer.runner.master.params for peer in run.rig.peers]).std(dim=0).max()
-    assert spread < 0.02
 
 
 async def test_without_common_rounds_a_restarted_peer_does_not_repeat_its_data() -> None:

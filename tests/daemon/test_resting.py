@@ -135,6 +135,7 @@ async def test_up_saves_the_newest_model_with_its_integer_buffers() -> None:
     await observer.fetch()
     children = [SimpleNamespace(peer=0, integers={"batches": 5}), SimpleNamespace(peer=1, integers={"batches": 40})]
     run = Mock(config=Machines().config, launcher=Mock(children=children, summaries=[]))
+    run.launcher.splits = []
     LocalRun._save_model(run, Mock(), observer)
     _, model, integers, _ = run.results.save_model.call_args.args
     assert (model.item(), integers) == (40, {"batches": 40})

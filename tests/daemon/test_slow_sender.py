@@ -142,7 +142,12 @@ def build_rig() -> Rig:
     """Return a cluster in which only peers 1 and 2 run. `SlowSender` acts as peer 0, so it needs the options of peer 0 for its
     handshake."""
     settings = config(
-        peers=3, topology="complete", task="tests.daemon.test_slow_sender:Long", max_rounds=None, chunk_seconds=0.002
+        max_staleness=0,
+        peers=3,
+        topology="complete",
+        task="tests.daemon.test_slow_sender:Long",
+        max_rounds=None,
+        chunk_seconds=0.002,
     )
     created = Rig(settings, "grpc").build()
     created._addresses[0] = ""  # the others need not connect to it

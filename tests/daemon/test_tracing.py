@@ -37,6 +37,7 @@ from tests.daemon.rig import Rig, config
 from tests.daemon.run_without_tracing import report_imports
 from tests.launch.forked_command import ForkedCommand
 from tests.transport.rig import Rig as Links
+from tests.virtual.trainer import in_virtual_time
 
 ROUNDS = 6
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -87,7 +88,7 @@ def times_of(span: ReadableSpan) -> tuple[int, int]:
 
 @pytest.mark.parametrize(("algorithm", "phases"), [("dpsgd", 1), ("ring-all-reduce", 1)])
 async def test_spans_are_nested_and_linked_to_those_of_the_neighbour(algorithm: str, phases: int) -> None:
-    rig, found = await run_traced(algorithm=algorithm)
+    rig, found = await run_traced(algorithm=algorithm, closing="barrier")
     owner = {id_of(span): (peer, span) for peer, spans in enumerate(found) for span in spans}
     for peer, mine in enumerate(found):
         rounds = {id_of(span): span for span in with_name(mine, "round")}
@@ -122,6 +123,16 @@ async def test_spans_are_nested_and_linked_to_those_of_the_neighbour(algorithm: 
         assert len(with_name(mine, "mix")) == ROUNDS * mixed
 
 
+@in_virtual_time
+async def test_the_spans_of_carried_exchanges_are_linked_and_exported_during_the_run() -> None:
+    exporter = InMemorySpanExporter()
+    rig = Rig(config(peers=2, max_rounds=8, chunk_seconds=0.1))
+    with mock.patch.object(PeerSpans, "close", mock.AsyncMock()):
+        await build_traced(rig, {0: provider(exporter), 1: provider(InMemorySpanExporter())}).run()
+    exchanges = with_name(exporter.get_finished_spans(), "exchange")
+    assert [(attributes_of(span)["round"], len(span.links)) for span in exchanges] == [(k, 1) for k in range(6)]
+
+
 def test_span_ids_do_not_depend_on_the_seed_of_python() -> None:
     exporter = InMemorySpanExporter()
     for _ in range(2):
@@ -136,7 +147,7 @@ def test_span_ids_do_not_depend_on_the_seed_of_python() -> None:
 
 async def test_a_peer_with_tracing_trains_with_one_without() -> None:
     exporter = InMemorySpanExporter()
-    rig = build_traced(Rig(config(peers=2, max_rounds=ROUNDS), over="grpc"), {0: provider(exporter)})
+    rig = build_traced(Rig(config(peers=2, max_rounds=ROUNDS, max_staleness=0), over="grpc"), {0: provider(exporter)})
     await rig.run()
     assert [peer.runner.totals.rounds for peer in rig.peers] == [ROUNDS] * 2
     await rig.peers[0].close()

@@ -165,7 +165,7 @@ async def test_every_sample_is_accounted_for_under_stragglers(
 
 
 async def test_a_peer_has_one_receive_buffer_for_each_neighbor_in_all_rounds() -> None:
-    rig = Rig(config(algorithm="dpsgd", max_rounds=5))
+    rig = Rig(config(algorithm="dpsgd", closing="barrier", max_rounds=5))
     await rig.run()
     for peer in rig.peers:
         assert len(peer.runner.carrier.inboxes) == 2

@@ -71,7 +71,7 @@ def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: St
     assert printed("sums", output).keys() >= {"group", "vector", "failed"}, output
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_the_processes_use_the_daemon_if_their_group_does_not_start(machine: Start) -> None:
     output = machine(*RUN, "--local", "2", DEEP, "cpu", "broken", GRAPEVINE_GROUP="on").finish()
     assert_as_alone(machine, [output], "cpu")

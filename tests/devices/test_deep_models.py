@@ -29,7 +29,7 @@ def test_resnet_18_is_divided_with_tf32(machine: Start) -> None:
     assert_divided_as_a_whole(run(machine, "resnet"))
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_a_language_model_with_lora_is_divided_in_bfloat16(machine: Start) -> None:
     pytest.importorskip("peft")
     assert_divided_as_a_whole(output := run(machine, "language"))
@@ -40,7 +40,7 @@ def test_resnet_18_is_refused_for_a_dependence_below_the_rounding_of_tf32(machin
     assert printed("obstacles", run(machine, "resnet", "1e-4"))[0] == MIXES_SAMPLES
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_a_language_model_is_refused_for_a_dependence_below_the_rounding_of_bfloat16(machine: Start) -> None:
     pytest.importorskip("peft")
     assert printed("obstacles", run(machine, "language", "2e-3"))[0] == MIXES_SAMPLES

@@ -39,7 +39,7 @@ def test_the_usual_habits_have_the_result_of_one_machine(placement: str, machine
     check(machine, placement, USUAL[placement])
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.parametrize("placement", USUAL)
 @pytest.mark.parametrize("part", range(3))
 def test_all_other_habits_have_the_result_of_one_machine(part: int, placement: str, machine: Start) -> None:

@@ -135,7 +135,7 @@ def output_of_survivor(commands: str, folder: Path, sign: str) -> str:
     return output
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.timeout(400)
 def test_the_script_of_the_readme_survives_with_the_stated_loss(folder: Path) -> None:
     commands = block(README, "sh", "forecast.py").replace("--join", "--min-peers 2 --join")

@@ -42,7 +42,7 @@ def last_loss(output: str) -> float:
 
 
 @needs_fashion
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_fashion_has_the_same_loss_in_a_cluster(start: Start) -> None:
     """One process trains alone first. Then two processes train together, and must reach the same loss. This is tested with the ordinary
@@ -57,7 +57,7 @@ def test_fashion_has_the_same_loss_in_a_cluster(start: Start) -> None:
 
 
 @needs_fashion
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_a_site_alone_learns_only_its_own_classes(start: Start, tmp_path: Path) -> None:
     """The first of four sites has three of the ten classes."""
@@ -88,7 +88,7 @@ def test_the_forecast_learns_in_a_cluster(tmp_path: Path) -> None:
 
 
 @needs_fashion
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_sites_with_opacus_learn_all_kinds_within_their_privacy_budget(tmp_path: Path) -> None:
     """The largest site has four of the ten kinds, so it can't exceed 40 % alone."""
@@ -137,7 +137,7 @@ def test_the_presidents_example_trains_with_two_peers(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.slow
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.timeout(2 * LIMIT_SECONDS)
 def test_lora_trains_with_another_machine(start: Start) -> None:
     """Two processes must reach about the same loss as one. They draw other samples."""

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from grapevine.checkpoints.checkpoints import files_of
 from grapevine.cli import join
 from grapevine.launch.slots import start
 from grapevine.launch.slots.start import InvitationAnswer, Slot, take_slot
@@ -161,3 +162,29 @@ def test_a_new_machine_combines_the_options_of_the_run_with_its_own(member: Invi
     assert (config.device, config.log_format, config.log_level) == ("cuda", "json", "warning")
     assert config.addresses == ("10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.9:0")
     assert config.listen == "10.0.0.9:0"
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_full_gossip_run_grows(tmp_path: Path) -> None:
+    first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
+    config = tmp_path / "cluster.toml"
+    config.write_text(
+        f"peers = 2\naddresses = {[first, second]}\nalgorithm = 'dpsgd'\nchunk_seconds = 0.02\nsave = 'none'\n"
+    )
+    with ExitStack() as processes:
+
+        def start(*words: str) -> ForkedCommand:
+            return processes.enter_context(ForkedCommand(words))
+
+        running = [start("peer", "--config", str(config), "--peer", str(peer)) for peer in (0, 1)]
+        wait_for(running[0], "training")
+        running.append(start("join", first, "--save", "none", "--checkpoint", str(tmp_path / "saved")))
+        assert "peer 2: all 3 peers are ready" in wait_for(running[2], "training")
+        exported, error = start("export", first, "--save", str(tmp_path / "model.safetensors")).communicate(DONE_WITHIN)
+        assert "the mean of 3 of 3 peers" in exported, error
+        for process in running:
+            process.send_signal(signal.SIGTERM)
+        ends = [process.communicate(DONE_WITHIN) for process in running]
+    assert [process.returncode for process in running] == [0, 0, 0], ends
+    assert files_of(tmp_path / "saved", 2)

@@ -426,7 +426,8 @@ def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num
         before = scraped(port + 3)[1]  # with the bytes that had waited in the old connections
 
         def receives() -> bool:
-            new = sorted(count - before[j] for j, count in scraped(port + 3)[1].items())
+            # While the graph heals, there can also be a temporary link to peer 1.
+            new = sorted(count - before[j] for j, count in scraped(port + 3)[1].items() if j != "1")
             return new[0] > 0 and new[-num_senders] > MODEL_BYTES
 
         wait_until(process, receives)

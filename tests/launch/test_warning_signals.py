@@ -33,7 +33,7 @@ def test_only_a_signal_that_the_script_lacks_is_passed_on(tmp_path: Path, monkey
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.timeout(400)
 def test_each_script_gets_each_signal_once_and_trains_on(tmp_path: Path) -> None:
     (project := tmp_path / "project").mkdir()

@@ -87,7 +87,7 @@ def test_each_make_target_in_the_documentation_exists() -> None:
 
 def has_fast_test(path: Path) -> bool:
     """Return whether `make test-fast` runs a test of this file."""
-    omitted, body = re.compile(r"mark\.(slow|processes|scripts)"), ast.parse(path.read_text()).body
+    omitted, body = re.compile(r"mark\.(slow|processes|scripts|nightly)"), ast.parse(path.read_text()).body
     if any(omitted.search(ast.unparse(node)) for node in body if isinstance(node, ast.Assign)):  # pytestmark
         return False
     functions = [node for node in body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]

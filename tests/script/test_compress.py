@@ -51,7 +51,7 @@ def test_a_killed_and_a_late_machine_leave_equal_weights(machine: Start, open_en
     assert "different" not in second.output
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_a_straggler_that_pauses_has_equal_weights(machine: Start, open_end: OpenEnd) -> None:
     words = *RUN, "--join", free_address(), "--min-peers", "2", WIDE, "float32"
     (first := machine(*words)).wait_for("waiting")
@@ -113,7 +113,7 @@ def test_a_missed_sum_is_repaired_however_small_its_effect(
     assert "different" not in leader.output + follower.output
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_bfloat16_continues_from_a_checkpoint(machine: Start, open_end: OpenEnd) -> None:
     words = *RUN, "--local", "2", "--checkpoint", "saved", "--checkpoint-every", "0", WIDE, "bfloat16"
     (killed := machine(*words)).wait_for(COMPRESSED, count=15)

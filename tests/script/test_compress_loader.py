@@ -36,7 +36,7 @@ def test_two_machines_keep_equal_weights(machine: Start, option: str, dtype: str
 
 @pytest.mark.parametrize(
     ("fault", "victim"),
-    [("SIGKILL", 0), *(pytest.param(fault, 2, marks=pytest.mark.scripts) for fault in ("SIGKILL", "SIGSTOP"))],
+    [("SIGKILL", 0), *(pytest.param(fault, 2, marks=pytest.mark.nightly) for fault in ("SIGKILL", "SIGSTOP"))],
 )
 def test_a_fault_between_the_two_sums_leaves_equal_weights(machine: Start, fault: str, victim: int) -> None:
     words = *RUN, "--whole-batches", "--join", free_address(), "--min-peers", "3", SCRIPT, "float32"

@@ -31,7 +31,7 @@ with joined or contextlib.nullcontext():
 """
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("way", "end", "how", "code"),

@@ -361,7 +361,7 @@ def test_the_files_of_a_late_machine_are_right_or_absent(machine: Start, open_en
         torch.testing.assert_close(torch.load(file), torch.load(tmp_path / "first" / file.name))
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_a_compiled_step_works_with_a_split_loader(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "compiled.py").write_text(
         "import torch\ntorch.manual_seed(0)\nmodel = torch.nn.Linear(4, 1)\n"

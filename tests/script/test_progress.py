@@ -93,7 +93,7 @@ def test_the_time_left_falls_between_changes_but_not_while_the_training_stands_s
     assert math.isnan(left.seconds(600.0)), "another training has begun"
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler itself
 def test_a_compiled_step_reports_too(reports: list[ProgressReport]) -> None:
     parameter = torch.nn.Parameter(torch.zeros(1))
@@ -114,7 +114,7 @@ register_optimizer_step_post_hook(report.after_step)
 """
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("script", "counter"), [("trainer_accumulation", "Trainer"), ("lightning_module", "Lightning")]

@@ -62,7 +62,7 @@ def test_the_first_machine_finds_its_run_without_any_file(
     assert not [*(tmp_path / "new" / "grapevine" / "peers").iterdir()], "a complete run is forgotten"
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_restarted_machines_keep_their_ids_and_form_one_run_after_all_were_killed(
     machine: Start, command: list[str], open_end: OpenEnd
 ) -> None:
@@ -87,7 +87,7 @@ def test_restarted_machines_keep_their_ids_and_form_one_run_after_all_were_kille
         assert_as_alone(machine, each.finish())
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_a_run_outlives_more_restarts_than_it_has_slots(machine: Start, command: list[str], open_end: OpenEnd) -> None:
     """The second machine stays. The other two restart together, and may take each other's slot, because they are on the same computer."""

@@ -96,6 +96,7 @@ def test_two_processes_share_the_work_and_have_the_result_of_one(script: str, ma
 
 
 @pytest.mark.parametrize("script", ["trainer_accumulation", "trainer_rows", "accelerate_loop", "lightning_ddp"])
+@pytest.mark.nightly
 def test_frameworks_share_the_work_with_the_variables_of_torchrun(script: str, machine: Start, tmp_path: Path) -> None:
     path = str(SCRIPTS / f"{script}.py")
     with torchrun_agent() as variables:
@@ -108,6 +109,7 @@ def test_frameworks_share_the_work_with_the_variables_of_torchrun(script: str, m
         assert found[name]["rows"] < expected["rows"]
 
 
+@pytest.mark.nightly
 def test_the_micro_batches_of_trainer_are_compressed(machine: Start, tmp_path: Path) -> None:
     path = str(SCRIPTS / "trainer_wide.py")
     words = *RUN, "--compress", "--join", free_address(), "--min-peers", "2", path
@@ -121,6 +123,7 @@ def test_the_micro_batches_of_trainer_are_compressed(machine: Start, tmp_path: P
 
 
 @pytest.mark.parametrize("group", range(NUM_GROUPS))
+@pytest.mark.nightly
 def test_each_habit_has_the_result_of_one_process(group: int, machine: Start, tmp_path: Path) -> None:
     names = [*habits.HABITS]
     chosen = {

@@ -67,8 +67,8 @@ class TestProcesses:
         [
             "plain accumulated unused static_copy",
             "plain_hook gathered zero_redundancy",
-            pytest.param("compiled_inside", marks=pytest.mark.scripts),
-            pytest.param("compiled_outside", marks=pytest.mark.scripts),
+            pytest.param("compiled_inside", marks=pytest.mark.nightly),
+            pytest.param("compiled_outside", marks=pytest.mark.nightly),
         ],
     )
     def test_two_processes_share_the_work_and_have_the_result_of_one(self, names: str, machine: Start) -> None:

@@ -120,7 +120,7 @@ def test_a_machine_that_differs_is_named_on_the_page_of_another_one(machine: Sta
     assert first.wait_for_state("training")["rounds_alone"] == 0
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_a_script_that_splits_its_loader_has_a_device_and_a_progress(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     watched = Watched(machine("run", "--split", "loader", "train.py", "1"))

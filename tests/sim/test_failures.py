@@ -6,6 +6,7 @@ test_contract_without_rounds.py has these tests for algorithms without common ro
 from __future__ import annotations
 
 import inspect
+import json
 import sys
 from pathlib import Path
 from typing import Any, cast
@@ -22,6 +23,12 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.training.stragglers import TraceEnded
 from tests.daemon.rig import TASK, config
 from tests.protocols.gossip import CLOSINGS
+
+
+def fixed_ring(tmp_path: Path) -> str:
+    """Return a ring of six peers as a user's graph, which keeps its edges to lost peers."""
+    (file := tmp_path / "ring.json").write_text(json.dumps([[i, (i + 1) % 6] for i in range(6)]))
+    return str(file)
 
 
 def play(tmp_path: Path, scenario: str, **options: object) -> Simulation:
@@ -76,7 +83,13 @@ def test_a_cut_link_drops_exchanges_without_delay(
 def test_a_crash_drops_the_exchanges_of_that_peer_and_delays_no_other(
     tmp_path: Path, algorithm: str, closing: str
 ) -> None:
-    run = play(tmp_path, "[[crash]]\npeer = 2\nat = '5s'\n", algorithm=algorithm, closing=closing)
+    run = play(
+        tmp_path,
+        "[[crash]]\npeer = 2\nat = '5s'\n",
+        algorithm=algorithm,
+        closing=closing,
+        topology=fixed_ring(tmp_path),
+    )
     rounds = [peer.round for peer in run.peers]
     assert rounds[2] < 15
     assert all(rounds[i] == 60 for i in (0, 1, 3, 4, 5))
@@ -141,7 +154,13 @@ def test_a_ring_is_joined_again_after_a_partition(tmp_path: Path) -> None:
 @pytest.mark.parametrize("closing", CLOSINGS)
 def test_both_sides_of_a_partition_continue_and_exchange_again_afterwards(tmp_path: Path, closing: str) -> None:
     """For 10 s, the two halves of a ring of 6 peers are disconnected. Meanwhile, exchanges between them are dropped at both ends."""
-    run = play(tmp_path, "[[partition]]\npeers = [0, 1, 2]\nat = 5\nuntil = 15\n", closing=closing, max_rounds=100)
+    run = play(
+        tmp_path,
+        "[[partition]]\npeers = [0, 1, 2]\nat = 5\nuntil = 15\n",
+        closing=closing,
+        max_rounds=100,
+        topology=fixed_ring(tmp_path),
+    )
     assert all(peer.round == 100 for peer in run.peers)
     for at, other in ((0, 5), (5, 0), (2, 3), (3, 2)):
         totals = run.peers[at].totals
@@ -207,7 +226,7 @@ def test_a_link_under_two_overlapping_cuts_returns_after_both(tmp_path: Path) ->
     """Peer 0 is disconnected from 5 s to 20 s, and also from 10 s to 60 s. So its connections must not return before 60 s. Each round still
     takes 0.4 s, because no peer waits for an exchange over a broken connection."""
     cuts = "".join(f"[[partition]]\npeers = [0]\nat = {at}\nuntil = {until}\n" for at, until in ((5, 20), (10, 60)))
-    run = play(tmp_path, cuts, closing="first", max_rounds=200)
+    run = play(tmp_path, cuts, closing="first", max_rounds=200, topology=fixed_ring(tmp_path))
     assert run.peers[0].round == 200
     assert run.event_queue.now == pytest.approx(200 * 0.4, rel=0.15)
     lost = run.peers[0].totals.lost_by_neighbor

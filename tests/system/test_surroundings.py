@@ -50,7 +50,7 @@ def environment(tmp_path: Path) -> Iterator[Mapping[str, str]]:
     "words",
     [
         ("up", "--peers", "2", "--max-rounds", "3", "--report", "Bericht über 'alles'.json"),
-        pytest.param(("run", "--local", "2", "mein skript.py"), marks=pytest.mark.scripts),
+        pytest.param(("run", "--local", "2", "mein skript.py"), marks=pytest.mark.nightly),
     ],
     ids=lambda words: words[0],
 )

@@ -136,9 +136,9 @@ def test_the_check_neither_loads_the_compiler_nor_draws_random_numbers() -> None
     ("words", "name"),
     [
         ("-m grapevine run --local 2 train.py", "torch._C._current_graph_task_id"),
-        pytest.param("-m grapevine run train.py", "torch._dynamo.callback_handler", marks=pytest.mark.scripts),
+        pytest.param("-m grapevine run train.py", "torch._dynamo.callback_handler", marks=pytest.mark.nightly),
         pytest.param(
-            "-m grapevine up --peers 2 --max-rounds 1", "torch._C._current_graph_task_id", marks=pytest.mark.scripts
+            "-m grapevine up --peers 2 --max-rounds 1", "torch._C._current_graph_task_id", marks=pytest.mark.nightly
         ),
         ("loop.py", "torch._C._current_graph_task_id"),
     ],

@@ -38,6 +38,20 @@ def test_a_round_sums_its_chunks_until_it_has_its_quota() -> None:
     assert not accumulator.quota_done
 
 
+def test_a_single_buffer_keeps_the_sum_until_the_next_round_opens() -> None:
+    accumulator = Accumulator(3, 2, InFlight.CARRY, single_buffer=True)
+    accumulator.open(0)
+    _run(accumulator, 1.0)
+    accumulator.start_chunk(2)
+    first = accumulator.close(0, "first").grad_sum
+    accumulator.finish(_chunk(5.0))
+    assert first.tolist() == [1, 1, 1]
+    accumulator.open(1)
+    _run(accumulator, 2.0)
+    second = accumulator.close(1, "quota").grad_sum
+    assert (second.tolist(), second.data_ptr()) == ([7, 7, 7], first.data_ptr())
+
+
 def test_a_carried_chunk_counts_in_the_next_round_and_in_its_quota() -> None:
     accumulator = Accumulator(3, 2, InFlight.CARRY)
     accumulator.open(0)

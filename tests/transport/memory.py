@@ -168,11 +168,14 @@ class MemoryNetwork:
 class MemoryDonor(PeerClient):
     """Copies the training state of another peer in the same process."""
 
-    def __init__(self, network: MemoryNetwork, address: str) -> None:
+    def __init__(self, network: MemoryNetwork, address: str, *, is_cut: bool = False) -> None:
+        self._is_cut = is_cut
         self._network = network
         self._address = address
 
     async def status(self, timeout: float = 0.0) -> StatusReply:
+        if self._is_cut:
+            raise PeerUnreachable(f"no peer answers at {self._address}")
         return self._service().status()
 
     async def introduce(self, identity: Identity, member: Member) -> list[Member]:
@@ -224,7 +227,13 @@ class MemoryTransport(Transport):
         return self._listen
 
     def donor(self, address: str, peer: int) -> MemoryDonor:
-        return MemoryDonor(self._network, address)
+        return MemoryDonor(self._network, address, is_cut=self._is_cut(peer))
+
+    async def is_silent(self, address: str, peer: int) -> bool:
+        return self._is_cut(peer)
+
+    def _is_cut(self, peer: int) -> bool:
+        return (wiring := self._network.wiring) is not None and not wiring.reachable(self.identity.peer, peer)
 
     async def stop(self) -> None:
         if self._network.listening.get(self._listen) is self:

@@ -4,14 +4,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 LOOP_TURNS_TO_ACCEPT = 5
 
 
 class Proxy:
-    """Accepts connections on a free port and forwards them to `target`, "host:port"."""
+    """Accepts connections on a free port and forwards them to `target`, "host:port". Each direction carries `bytes_per_second`."""
 
     def __init__(self, target: str) -> None:
+        self.bytes_per_second = math.inf
         self._host, _, port = target.rpartition(":")
         self._port = int(port)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -73,10 +75,11 @@ class Proxy:
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            while data := await reader.read(65536):
+            while data := await reader.read(16384):
                 await self._may_forward.wait()
                 writer.write(data)
                 await writer.drain()
+                await asyncio.sleep(len(data) / self.bytes_per_second)
         except OSError:
             pass
         finally:

@@ -11,6 +11,7 @@ import grpc.aio
 import pytest
 import torch
 
+from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import new_keyring
 from grapevine.transport.base import ExchangeKey
@@ -92,6 +93,18 @@ async def test_a_state_comes_from_the_right_peer_if_two_have_the_same_private_ad
     async with own.transport.donor(own.address, 1) as donor:
         await donor.snapshot(model := torch.zeros(9))
     assert model.tolist() == [1] * 9
+
+
+async def test_top_finds_a_peer_of_a_large_cluster_through_the_forwarder_of_its_neighbour(star: Star) -> None:
+    own, hidden = await star.add(0), await star.add(1)
+    await until(lambda: own.transport.has_route(1))
+    replies = [vars(each.transport)["_service"].reply for each in (own, hidden)]
+    replies[0].num_peers = replies[1].num_peers = 64
+    replies[0].neighbors.add(peer=1, address=own.address)  # the same private address
+    crawl = Crawl(own.address, [KEYRING], PATIENCE_SECONDS)
+    await crawl.refresh()
+    await crawl.close()
+    assert [status.peer for status in crawl.answering] == [0, 1]
 
 
 async def test_a_client_without_the_secret_is_refused_and_counted(star: Star) -> None:

@@ -39,12 +39,24 @@ async def observed() -> AsyncIterator[tuple[GrpcTransport, str]]:
 async def test_a_client_gets_the_status_and_a_snapshot(observed: tuple[GrpcTransport, str]) -> None:
     client = PeerClient(observed[1], KEYRING.credentials(), PATIENCE_SECONDS)
     assert await client.status(PATIENCE_SECONDS) == REPLY
-    out = torch.empty(700_000)
+    out, frames = torch.empty(700_000), list[None]()
+    client.on_frame = lambda: frames.append(None)
     assert await client.snapshot(out) == 7
+    assert len(frames) == 2
     assert torch.equal(out, torch.arange(700_000.0))
     with pytest.raises(PeerUnreachable, match="invalid snapshot: size"):
         await client.snapshot(torch.empty(3))
     await client.close()
+
+
+async def test_a_host_is_silent_if_it_neither_accepts_nor_refuses(observed: tuple[GrpcTransport, str]) -> None:
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        transport, address = observed[0], f"127.0.0.1:{server.getsockname()[1]}"
+        assert not await transport.is_silent(address, 0)
+        server.listen(0)
+        assert not await transport.is_silent(address, 0)
+        assert await transport.is_silent(address, 0), "the backlog is full, so the system drops the packets"
 
 
 def test_grpc_knows_all_options() -> None:

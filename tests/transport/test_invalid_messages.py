@@ -93,8 +93,9 @@ async def test_random_messages_and_wrong_tags_have_no_effect(server: Member, cli
         await client.send_frame(message)
     await client.control.write(b"\xff\xff\xff")
     await client.send_control(wire.ControlMessage(closed=wire.Closed(peer=99)))
-    await server.recorder.until(lambda: len(server.recorder.dropped) == 6)
-    reasons = ["closed", "control", "tag", "tag", "truncated", "truncated"]
+    await client.send_control(wire.ControlMessage(closed=wire.Closed(seconds=float("nan"))))
+    await server.recorder.until(lambda: len(server.recorder.dropped) == 7)
+    reasons = ["closed", "closed", "control", "tag", "tag", "truncated", "truncated"]
     assert sorted(server.recorder.dropped) == reasons
     assert not handle.outcome.done()
     assert not server.recorder.closed

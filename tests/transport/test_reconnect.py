@@ -17,8 +17,7 @@ def test_grpc_is_configured_to_detect_and_replace_a_dead_connection_within_secon
     with patch("grpc.aio.secure_channel") as secure_channel:
         open_channel("127.0.0.1:7000", KEYRING.credentials())
     options = dict(secure_channel.call_args.kwargs["options"])
-    assert options["grpc.keepalive_time_ms"] + options["grpc.keepalive_timeout_ms"] <= 4000
-    assert options["grpc.http2.ping_timeout_ms"] <= 4000
+    assert options["grpc.keepalive_time_ms"] + options["grpc.http2.ping_timeout_ms"] <= 4000
     # gRPC uses the minimum backoff as the timeout of one attempt.
     assert options["grpc.min_reconnect_backoff_ms"] + options["grpc.max_reconnect_backoff_ms"] <= 4000
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator
+from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -38,7 +40,8 @@ DIGEST = Digest(
     closed_by={0: 0.5, 1: 0.5},
     waits_for=(1,),
     waits_seconds=12.5,
-    links=(LinkStatus(1, "forwarded", "peer 2", 0.125),),
+    links=(LinkStatus(1, "forwarded", "peer 2", 0.125, 0.25, 4.0),),
+    history=(2.0, 1.0),
 )
 RECORD = Record(
     0,
@@ -51,6 +54,9 @@ RECORD = Record(
     broken_links=(1,),
     digest=DIGEST,
     age_seconds=0.25,
+    revision=7,
+    watch=3,
+    checksums=tuple(range(32)),
 )
 
 
@@ -105,6 +111,21 @@ async def test_invalid_records_are_dropped_and_counted(rig: Rig) -> None:
     await b.recorder.until(lambda: b.recorder.closed == [(0, Closed(0, 9))])
 
 
+async def test_a_batch_of_closed_messages_arrives_up_to_an_invalid_one(rig: Rig) -> None:
+    a, b = await rig.pair()
+    with mock.patch.object(b.recorder, "on_closed") as on_closed:
+        assert a.transport.send_closed(1, Closed(0, 4), Closed(1, 3), Closed(1 << 30, 3))
+        assert await vars(a.transport)["_links"][1].control.is_alive(PATIENCE_SECONDS)
+    assert on_closed.mock_calls == [mock.call(0, Closed(0, 4)), mock.call(0, Closed(1, 3))]
+
+
+@pytest.mark.parametrize(
+    "values", [{"age_seconds": -1.0}, {"checksums": (1,)}, {"digest": Digest(history=(1.0,) * 65)}]
+)
+def test_an_invalid_copy_of_a_valid_record_is_dropped(values: dict[str, Any]) -> None:
+    assert from_wire(to_wire([RECORD, RECORD._replace(**values)]), 2) == [RECORD]
+
+
 def test_fields_of_a_later_version_are_ignored() -> None:
     later = to_wire([RECORD]).SerializeToString() + b"\xfa\x3f\x03new"  # field 127 of Members, with 3 bytes
     parsed = wire.Members.FromString(later)
@@ -129,6 +150,8 @@ def test_reasons_without_a_protobuf_field_are_left_out() -> None:
         (LinkStatus(1, "other"),),
         (LinkStatus(1, "forwarded", "two\nlines"),),
         (LinkStatus(1, "direct", "", -1.0),),
+        (LinkStatus(1, "direct", exchanges_per_second=float("inf")),),
+        (LinkStatus(1, "direct", staleness_rounds=-1.0),),
         (LinkStatus(1, "direct"),) * (MAX_LINKS + 1),
     ],
 )

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,8 +22,10 @@ from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.round import RoundReport
 from grapevine.protocols.shared_batches.leading.team import RETRY_COST
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
+from grapevine_topology.healing import HealingSchedule
 from tests.transport.faulty import FaultyStream, FaultyWiring
 from tests.transport.memory import MemoryNetwork, MemoryStream, MemoryTransport
+from tests.virtual.carried import CarriedLog
 from tests.virtual.loop import Process, VirtualLoop
 from tests.virtual.one_machine import models_alone
 from tests.virtual.schedule import FAULT_SECONDS, Fault, Schedule
@@ -116,9 +119,10 @@ class VirtualCluster:
         self.network = MemoryNetwork(self.wiring)
         self.current: dict[int, Daemon] = {}
         self.daemons: list[Daemon] = []
-        self.offsets = [0.0] * self.num_peers
+        self.offsets = defaultdict[int, float](float)
         self.faults: list[tuple[tuple[int, int], float, float]] = []
         self.unavailable: set[int] = set()
+        self.carried = CarriedLog()
 
     # machines
 
@@ -136,6 +140,7 @@ class VirtualCluster:
         transport.process = process
         daemon = Daemon(peer, transport, process, started_at=self.loop.time())
         count = peer.monitor.round
+        self.carried.watch(peer)
 
         def round(report: RoundReport) -> None:
             now = self.loop.time()
@@ -387,8 +392,10 @@ class VirtualCluster:
 
     def _is_connected(self) -> bool:
         """Return whether the running peers are connected with each other, over the edges of all rounds. A missing peer may have been the
-        only connection between two parts."""
+        only connection between two parts, unless the graph heals."""
         schedule = next(iter(self.current.values())).peer.parts.schedule
+        if isinstance(schedule, HealingSchedule):
+            return True
         graph = networkx.Graph([edge for round in range(100) for edge in schedule.control_graph(round).edges])
         return bool(networkx.is_connected(graph.subgraph(self.current)))
 
@@ -424,6 +431,9 @@ class VirtualCluster:
 
         Exchanges during a fault are exceptions, if it affected one of the two peers or their connection. The fault may have lost or delayed
         a confirmation."""
+        if self.carried.exchanges:
+            self._check_carried_exchanges()
+            return
         for one, other in itertools.permutations(self.daemons, 2):
             i, j = one.peer.peer, other.peer.peer
             for round in one.reports.keys() & other.reports.keys():
@@ -432,7 +442,7 @@ class VirtualCluster:
                 begin, end = min(times[0], other_times[0]), max(times[1], other_times[1])
                 if (
                     i not in other_report.lost
-                    or j in report.lost
+                    or j not in report.mixed
                     or max(one.started_at, other.started_at) > begin
                     or min(one.stopped_at, other.stopped_at) <= end
                 ):
@@ -442,12 +452,26 @@ class VirtualCluster:
                         f"in round {round} an exchange counted at peer {i}, but peer {j} dropped it: {other_report.lost[i]}"
                     )
 
+    def _check_carried_exchanges(self) -> None:
+        """Check the same for exchanges that may end in different rounds at their two ends, and that both use the same weight."""
+        for first, *others in self.carried.exchanges.values():
+            for other in others:
+                if first.weight == other.weight:
+                    continue
+                begin, end = min(first.opened_at, other.opened_at), max(first.ended_at, other.ended_at)
+                ends = {first.peer, other.peer}
+                faults = [(at, until) for pair, at, until in self.faults if set(pair) == ends]
+                faults += [(d.stopped_at, d.stopped_at + 3) for d in self.daemons if d.peer.peer in ends]
+                if (first.weight and other.weight) or not any(at <= end and until >= begin for at, until in faults):
+                    raise InvariantViolated(f"the two ends of an exchange disagree: {first}, {other}")
+
     def _check_mean(self, first: int) -> None:
         """Check that averaging does not change the mean of the models. first: the first round without training."""
         rounds = set.intersection(*(set(daemon.models) for daemon in self.current.values()))
+        rounds -= self.carried.unbalanced_rounds(first, max(rounds))
         means = {k: torch.stack([d.models[k] for d in self.current.values()]).mean(0) for k in rounds if k >= first}
-        start = means[min(means)]
         for k, mean in sorted(means.items()):
+            start = means[min(means)]
             if not torch.allclose(mean, start, rtol=1e-4, atol=1e-4):
                 raise InvariantViolated(f"averaging changed the mean of the models from {start} to {mean} in round {k}")
 

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from grapevine.protocols.gossip.carrying import RESERVE_SECONDS
 from tests.daemon.rig import config
 from tests.virtual.cluster import VirtualCluster, simulate
 from tests.virtual.loop import VirtualLoop
@@ -27,7 +28,7 @@ def test_a_seed_gives_the_same_run_twice() -> None:
     assert simulate(draw(2)) == simulate(draw(2))
 
 
-@pytest.mark.parametrize(("algorithm", "wait_seconds"), [("dpsgd", 2.0), ("relay", 0.0)])
+@pytest.mark.parametrize(("algorithm", "wait_seconds"), [("qg-dsgdm", 2.0), ("dpsgd", RESERVE_SECONDS), ("relay", 0.0)])
 def test_a_suspended_peer_costs_the_others_at_most_one_deadline(algorithm: str, wait_seconds: float) -> None:
     """The others continue at full speed before the links to the suspended peer break, which takes 3 s, and also afterwards."""
     batch_seconds, pause_seconds = 0.1, 6.0
@@ -46,6 +47,12 @@ def test_a_suspended_peer_costs_the_others_at_most_one_deadline(algorithm: str, 
 
     expected = (pause_seconds - wait_seconds) / batch_seconds
     assert run_peers(batches_during_pause) == pytest.approx([expected] * 3, abs=3)
+
+
+@pytest.mark.slow
+def test_peers_recover_with_the_control_protocol_of_large_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.members.dissemination.MAX_SMALL", 1)
+    simulate(draw(9, "ring-all-reduce"))
 
 
 def test_a_ring_recovers_from_faults() -> None:

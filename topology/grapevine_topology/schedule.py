@@ -219,11 +219,11 @@ class FixedSchedule:
 
 
 class RingSchedule(FixedSchedule):
-    """A schedule in which the peers form a ring, but each peer has connections to all others. So if a peer is lost, its two neighbours in
-    the ring can become neighbours at once."""
+    """A schedule in which the peers form a ring, and each has connections to the two nearest peers on each side. So if a peer is lost, its
+    two neighbours in the ring can become neighbours at once."""
 
     def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return tuple(j for j in range(self.num_peers) if j != peer)
+        return tuple(sorted({(peer + step) % self.num_peers for step in (-2, -1, 1, 2)} - {peer}))
 
 
 @dataclass(frozen=True)
@@ -382,7 +382,10 @@ class PairSchedule:
         return self.topology.num_peers
 
     def plan(self, round: int, peer: int) -> RoundPlan:
-        neighbors = self.topology.neighbors(peer)
+        return self.choose(round, peer, self.topology.neighbors(peer))
+
+    def choose(self, round: int, peer: int, neighbors: tuple[int, ...]) -> RoundPlan:
+        """Return the plan of a peer that has these neighbours."""
         lower, higher = tuple(j for j in neighbors if j < peer), [j for j in neighbors if j > peer]
         if not higher:
             return RoundPlan(round, peer, (), (), 1.0, requesters=lower)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import Section, Variable, make_dashboard
-from dashboards.links import links_section
+from dashboards.links import edges_section, links_section
 from dashboards.panels import (
     GREEN,
     HALF,
@@ -56,6 +56,7 @@ def cluster_overview() -> Dashboard:
             _time(),
             _failures(),
             _processes(),
+            edges_section(SELECTOR),
             _other_algorithms(),
         ],
     )

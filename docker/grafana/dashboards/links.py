@@ -1,9 +1,10 @@
-"""Creates the section "Links" of the dashboards for tasks and for scripts."""
+"""Creates the sections about links and gossip edges, which several dashboards share."""
 
 from __future__ import annotations
 
 from dashboards.layout import Section
 from dashboards.panels import BLUE, GREEN, RED, YELLOW, Query, state_timeline, time_series
+from dashboards.promql import mean, rate
 
 COLORS = {"direct": GREEN, "forwarded": BLUE, "connecting": YELLOW, "missing": RED}
 LINK = "peer {{peer}} to {{neighbor}}"
@@ -28,6 +29,28 @@ def links_section(selector: str) -> Section:
                 "Ping time to the other peer. It grows while tensor transfers saturate the link.",
                 Query(f"max by (peer, neighbor) (grapevine_neighbor_round_trip_seconds{{{selector}}})", LINK),
                 unit="s",
+            ),
+        ],
+    )
+
+
+def edges_section(selector: str) -> Section:
+    by, staleness = ("peer", "neighbor"), "grapevine_neighbor_staleness_rounds"
+    return Section(
+        "Gossip edges",
+        [
+            time_series(
+                "Exchange rate",
+                "Completed exchanges per second on each edge. With dpsgd and matcha, a slow link lowers only the rate of its own edge.",
+                Query(rate("grapevine_neighbor_exchanges_total", selector, *by), LINK),
+                unit="short",
+            ),
+            time_series(
+                "Exchange staleness (rounds)",
+                "Mean number of rounds from the start of an exchange to its use. 0 means on time. Between the rare exchanges of a very "
+                "slow edge, this is the mean of the last ten minutes.",
+                Query(f"{mean(staleness, selector, *by)} >= 0 or {mean(staleness, selector, *by, over='[10m]')}", LINK),
+                unit="none",
             ),
         ],
     )

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import Section, Variable, make_dashboard
+from dashboards.links import edges_section
 from dashboards.panels import (
     BLUE,
     GREEN,
@@ -52,7 +53,17 @@ def one_peer() -> Dashboard:
                 True,
             ),
         ],
-        [_now(), _rounds(), _chunks(), _neighbors(), _losses(), _process(), _settings(), _other_algorithms()],
+        [
+            _now(),
+            _rounds(),
+            _chunks(),
+            _neighbors(),
+            _losses(),
+            _process(),
+            _settings(),
+            edges_section(EDGE_SELECTOR),
+            _other_algorithms(),
+        ],
     )
 
 

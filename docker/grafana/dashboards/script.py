@@ -5,7 +5,7 @@ from __future__ import annotations
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import Section, Variable, make_dashboard
-from dashboards.links import links_section
+from dashboards.links import edges_section, links_section
 from dashboards.panels import (
     BLUE,
     GREEN,
@@ -44,7 +44,7 @@ def script_overview() -> Dashboard:
                 False,
             )
         ],
-        [_now(), _machines(), _speed(), links_section(RUN), _training(), _sites()],
+        [_now(), _machines(), _speed(), links_section(RUN), _training(), edges_section(RUN), _sites()],
     )
 
 

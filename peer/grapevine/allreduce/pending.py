@@ -47,13 +47,15 @@ class AccumulatedGradients:
         self._present[slot] = is_present or bool(self._weights[slot] and self._present[slot])
         self._weights[slot] += weight
 
-    def take(self, slots: list[int]) -> SlotGradients:
-        """Remove these slots, and return their means."""
+    def take(self, slots: list[int], out: Tensor | None = None) -> SlotGradients:
+        """Remove these slots, and return their means. The values are written to `out` if it is given."""
         weights = [self._weights[slot] for slot in slots]
-        values = _zeros(sum(self.sizes[slot] for slot in slots))
+        values = _zeros(sum(self.sizes[slot] for slot in slots)) if out is None else out
         for slot, part, weight in zip(slots, self.parts(slots, values), weights, strict=True):
             if weight:
                 torch.div(self._sums[slot], weight, out=part)
+            elif out is not None:
+                part.zero_()
         present = [float(bool(self._weights[slot]) and self._present[slot]) for slot in slots]
         self.clear(slots)
         return SlotGradients(slots, values, values.new_tensor(weights), values.new_tensor(present))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 from functools import cache
 from typing import Any
@@ -21,6 +22,9 @@ from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.protocols.gossip.gossip_round import GossipAlgorithm
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine_topology import RoundPlan, Schedule
+
+#: A plug-in's own state may assume fresh averages and fixed neighbours. So such a plug-in has these traits only if it declares them.
+_TRAITS_WITHOUT_STATE = frozenset({"tolerates_staleness", "supports_healing", "supports_growth"})
 
 
 def algorithm_class(name: str) -> type[Algorithm]:
@@ -64,7 +68,25 @@ def _load(spec: str) -> type[Algorithm]:
                 raise PlugInFailed(ExitCode.CONFIG, message) from error
 
     CheckedPlugIn.__name__ = plug_in.__name__  # Python's own error messages contain this name
+    own = [item for each in plug_in.__mro__ if not _is_built_in(each) for item in vars(each).items()]
+    if plug_in.saved_attributes or any(_may_keep_state(name, member) for name, member in own):
+        for trait in _TRAITS_WITHOUT_STATE - dict(own).keys():
+            setattr(CheckedPlugIn, trait, False)
     return CheckedPlugIn
+
+
+def _is_built_in(kind: type) -> bool:
+    return kind in GossipAlgorithm.__mro__ or kind in ALGORITHMS.values()
+
+
+def _may_keep_state(name: str, member: object) -> bool:
+    """Return False only for a class member that is a constant, or a method that assigns to no attribute, item or global."""
+    if name.startswith(("__", "_abc_")):
+        return name == "__init__"
+    if (code := getattr(getattr(member, "__func__", member), "__code__", None)) is not None:
+        stores = {"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"}
+        return any(each.opname in stores for each in dis.get_instructions(code))
+    return not isinstance(member, int | float | str | tuple)
 
 
 def _problem_of(plug_in: type[Algorithm]) -> str | None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import closing
 from typing import Any, get_args
 
 import torch
 
 from grapevine.protocols.gossip.algorithm import PeerState, RoundGenerator, Update
-from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Both, Effect, Exchange, Inbox
+from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Both, Effect, Exchange, Inbox, Mix
 from grapevine_topology import RoundPlan
 
 _EFFECTS = get_args(Effect)
@@ -60,6 +60,9 @@ class CheckedRound:
             self._check_effect(effect.exchange)
         elif isinstance(effect, Exchange):
             self._check_exchange(effect)
+        elif isinstance(effect, Mix) and not effect.only_collects:
+            self._check_phase(effect.weights, 0)
+            self._sent_encoded |= self._state.wire.name.kind != "fp32"
         elif isinstance(effect, Accumulate):
             if self._has_accumulated:
                 raise ValueError(
@@ -67,19 +70,22 @@ class CheckedRound:
                 )
             self._has_accumulated = True
 
-    def _check_exchange(self, exchange: Exchange) -> None:
-        for peer in sorted({*exchange.send, *exchange.receive}):
+    def _check_phase(self, peers: Iterable[int], phase: int) -> None:
+        for peer in sorted(peers):
             if peer not in self._plan.neighbors:
                 raise ValueError(
                     f"peer {self._plan.peer} can't exchange with peer {peer}, only with plan.neighbors = {self._plan.neighbors}"
                 )
             next_phase = self._last_phase.get(peer, -1) + 1
-            if exchange.phase < next_phase:
+            if phase < next_phase:
                 raise ValueError(
-                    f"the phases of a round must increase, so this exchange needs phase={next_phase}, not {exchange.phase}; "
+                    f"the phases of a round must increase, so this exchange needs phase={next_phase}, not {phase}; "
                     "the mixing helpers always use phase 0"
                 )
-            self._last_phase[peer] = exchange.phase
+            self._last_phase[peer] = phase
+
+    def _check_exchange(self, exchange: Exchange) -> None:
+        self._check_phase({*exchange.send, *exchange.receive}, exchange.phase)
         for vector in exchange.send.values():
             if vector.dtype not in (torch.float32, torch.uint8):
                 raise TypeError(

@@ -5,6 +5,7 @@ Real and simulated peers call the same functions, so both refuse the same invali
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -15,7 +16,14 @@ from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.plug_ins import load_topology
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
-from grapevine.options.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions
+from grapevine.options.methods import (
+    MAX_STALENESS,
+    AsyncSGDOptions,
+    HasParameterServer,
+    MixingOptions,
+    RandomGraphs,
+    SyncSGDOptions,
+)
 from grapevine.options.plug_ins import is_plug_in
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
 from grapevine.protocols.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
@@ -97,6 +105,10 @@ def _conflicts(config: Config) -> Iterator[str]:
 def _plug_in_conflicts(config: Config, kind: type[Algorithm]) -> Iterator[str]:
     """Yield the conflicts that, for a built-in algorithm, already follow from its options."""
     name = config.algorithm
+    if make_round_settings(config).max_staleness not in (0, MAX_STALENESS) and not getattr(
+        kind, "tolerates_staleness", False
+    ):
+        yield f"--max-staleness: {name} waits for all its exchanges; leave it out, or set tolerates_staleness = True in a GossipAlgorithm"
     if kind.plain_sgd and config.task == SCRIPT:
         yield f"--algorithm: {name} needs raw gradients (plain_sgd), but a script steps its own optimizer; use a task"
     if kind.plain_sgd and config.local_steps > 1:
@@ -212,8 +224,16 @@ def planned_samples(config: Config) -> int | None:
 
 
 def make_round_settings(config: Config) -> RoundSettings:
-    drains = config.in_flight == "drain"
-    return RoundSettings(drains, config.round_timeout, config.start_timeout, PRESETS[config.preset])
+    method = config.method
+    return RoundSettings(
+        drains=config.in_flight == "drain",
+        round_timeout=config.round_timeout,
+        start_timeout=config.start_timeout,
+        bounds=PRESETS[config.preset],
+        max_staleness=method.max_staleness if isinstance(method, MixingOptions) and config.closing != "barrier" else 0,
+        max_rounds=config.max_rounds or math.inf,
+        max_samples=config.max_samples or math.inf,
+    )
 
 
 def make_policy(config: Config, peer: int) -> ClosingPolicy:
@@ -235,6 +255,11 @@ def make_scenario(config: Config) -> Scenario:
     return scenario
 
 
+def has_replicas(config: Config) -> bool:
+    """Return whether each part of a partitioned run would train its own model."""
+    return not config.method.shares_batches and parameter_server_of(config) is None
+
+
 def make_real_scenario(config: Config) -> Scenario:
     """Return the scenario of a run with real processes. Raise ConfigError if only the simulator can emulate it."""
     scenario = make_scenario(config)
@@ -243,9 +268,9 @@ def make_real_scenario(config: Config) -> Scenario:
     return scenario
 
 
-def make_stragglers(config: Config, scenario: Scenario) -> list[Slowness]:
+def make_stragglers(config: Config, scenario: Scenario, num_slots: int = 0) -> list[Slowness]:
     """Return the delays of each peer, according to the scenario and --straggler. Raise StragglerError."""
-    return parse((*scenario.straggler, *config.straggler), config.peers, config.seed)
+    return parse((*scenario.straggler, *config.straggler), max(config.peers, num_slots), config.seed)
 
 
 def nominal_chunk_seconds(config: Config, scenario: Scenario) -> float:
@@ -295,10 +320,11 @@ def make_algorithm(
     return algorithm_class(config.algorithm)(state)
 
 
-def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[DataShare]:
+def make_shares(config: Config, task: Task, data: Dataset[Any], num_slots: int = 0) -> list[DataShare]:
     """Return each peer's shard of the training data. Raise PartitionError.
 
-    A parameter server never reads its shard. With shared-batch and IID data, each peer gets the whole data set."""
+    A parameter server never reads its shard. With shared-batch and IID data, each peer gets the whole data set. So do the
+    peers beyond `--peers`, up to `num_slots`: no other shard has to change, and no sample gains weight over another."""
     if _has_common_order(config):
         whole = partition_dataset(task, data, 1, config.partition, seed=config.seed)
         if not isinstance(whole[0], EveryNth) and len(whole[0]) < config.peers:
@@ -310,6 +336,8 @@ def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[DataShar
     shares = partition_dataset(task, data, config.num_computing, config.partition, alpha, config.seed)
     if (idle := config.method.idle_peer) is not None:
         shares.insert(idle, shares[0])
+    if num_slots > config.peers:
+        shares += partition_dataset(task, data, num_slots - config.peers, "own")
     return shares
 
 
@@ -325,13 +353,16 @@ def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> Sampl
     return SampleStream(shares[peer], config.seed, peer, config.chunk_samples)
 
 
-def make_accumulator(config: Config, start: Tensor, optimizer: Callable[[Tensor], Optimizer]) -> Accumulator:
+def make_accumulator(
+    config: Config, start: Tensor, optimizer: Callable[[Tensor], Optimizer], *, owns_worker: bool = False
+) -> Accumulator:
     """Return the object that accumulates a peer's gradients during a round.
 
     Args:
         config: The options of the run.
         start: The initial parameters [d].
         optimizer: Builds an optimizer for a vector [d]. It is needed for local steps.
+        owns_worker: Whether no other peer uses the gradient worker, whose memory can then hold a carried gradient.
     """
     local = None
     if steps_locally(config):
@@ -352,6 +383,7 @@ def make_accumulator(config: Config, start: Tensor, optimizer: Callable[[Tensor]
         local,
         never_stale=isinstance(config.method, SyncSGDOptions) and config.method.backup_workers > 0,
         replaces_failed=not config.method.shares_batches,
+        single_buffer=owns_worker and config.algorithm in ("dpsgd", "matcha"),  # they apply the sum within its round
     )
 
 

@@ -199,6 +199,7 @@ class MeanReport(NamedTuple):
         is_premature: Whether all loops ended while they were skipping steps.
         began: The step count from which all scripts continue after this average.
         missing: The sites whose data are missing from some steps.
+        split: The error message if the peers were partitioned or could not mix.
     """
 
     num_lost: int = 0
@@ -206,6 +207,7 @@ class MeanReport(NamedTuple):
     is_premature: bool = False
     began: int = 0
     missing: tuple[Absence, ...] = ()
+    split: str = ""
 
 
 class MixedModel(NamedTuple):

@@ -81,7 +81,7 @@ class Mean:
                 file.save(task, first.model, first.integers, {"rounds": first.round, "samples": first.samples_clock})
             except NotSaved as error:
                 raise Fatal(ExitCode.CONFIG, str(error)) from None
-        what = f"the mean of {len(self.peers)} of {config.peers} peers"
+        what = f"the mean of {len(self.peers)} of {max(config.peers, max(self.peers) + 1)} peers"
         if _shares_batches(first):
             what = f"the newest model, from peer {first.peer}"
         reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))

@@ -1,4 +1,4 @@
-"""`grapevine join` adds this host to a running cluster, in the place (slot) of a missing peer. `grapevine invite` prints the
+"""`grapevine join` adds this host to a running cluster, in the slot of a missing peer or a new one. `grapevine invite` prints the
 instructions for this. The user must copy the secret of the cluster and the files with the task and any plug-ins, because peers never
 send code to each other."""
 
@@ -92,11 +92,12 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     """
     check_address(address)
     keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
-    if not invitation.empty_slots:
+    if not (invitation.empty_slots or invitation.new_slots):
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
     reachable = address if status.only_forwards else invitation.addresses[status.peer] or address
+    grows = ", and it can grow" if invitation.new_slots else ""
     lines = [
-        f"{len(invitation.empty_slots)} of {status.num_peers} slots of run {name_of(status.run)!r} are empty. "
+        f"{len(invitation.empty_slots)} of {status.num_peers + status.num_added} slots of run {name_of(status.run)!r} are empty{grows}. "
         "To join from a new host:"
     ]
     is_script = status.task == SCRIPT

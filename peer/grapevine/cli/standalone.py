@@ -104,6 +104,8 @@ async def _run(
             finally:
                 watching.cancel()
                 await asyncio.gather(watching, return_exceptions=True)
+        if host.split is not None:
+            results.fatal = results.fatal or Fatal(ExitCode.INCOMPLETE, host.split.sentence)
         report = {**summary.as_dict(), "seconds_to_target": results.seconds_to_target, "error": None}
         if results.fatal is not None:
             report["error"] = report["stop_reason"] = results.fatal.sentence
@@ -158,7 +160,7 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
 
 
 def _announce_training(host: Peer, reporter: Reporter) -> None:
-    ready, peers = host.num_ready(), host.config.peers
+    ready, peers = host.num_ready(), host.control.coordination.members.num_slots
     who = f"all {peers} peers are ready" if ready == peers else f"{ready} of {peers} peers are ready"
     resumed = f"; it continues in {host.resumed}" if host.resumed else ""
     reporter.emit(f"peer {host.peer}: {who}, training{resumed}", "training", style="dim")

@@ -58,7 +58,7 @@ def _facts(reply: StatusReply) -> Table:
     table.add_column(style="dim")
     table.add_column()
     shared = shares_batches(reply)
-    num_peers = len(reply.neighbors) + 1 if reply.task == SCRIPT and shared else reply.num_peers
+    num_peers = len(reply.neighbors) + 1 if reply.task == SCRIPT and shared else reply.num_peers + reply.num_added
     script = decode_script(reply)
     state = state_name(reply.state) if script is None else script_state(script)
     table.add_row("peer", f"{reply.peer} of {num_peers}, run {name_of(reply.run)!r}, {state}")

@@ -172,4 +172,4 @@ def _totals(crawl: Crawl) -> Text:
 
 def _num_peers(crawl: Crawl) -> int:
     """Return the configured number of peers. A cluster of scripts is elastic, so for it return the number of discovered peers."""
-    return len(crawl.rows) if crawl.first.task == SCRIPT else crawl.first.num_peers
+    return len(crawl.rows) if crawl.first.task == SCRIPT else crawl.num_slots

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from torch import Tensor
 
+from grapevine.assembly.elasticity import growth_obstacle
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.daemon.healing import keep_healing
 from grapevine.daemon.joining import Joining
 from grapevine.daemon.link_watch import LinkWatch
 from grapevine.daemon.peer_parts import Parts
@@ -26,6 +28,7 @@ from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
 from grapevine.monitoring.metrics import MeteredPeer
 from grapevine.monitoring.prometheus_metrics import LoopLag, PeerMetrics
+from grapevine.monitoring.report.edge_rates import EdgeRates
 from grapevine.monitoring.report.figures import Measured, PeerSummary, with_further
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
@@ -48,6 +51,8 @@ if TYPE_CHECKING:
 
 #: For this many seconds, a slot that was offered to one joining script is offered to others only as a last choice.
 OFFER_SECONDS: Final = 30.0
+#: An invitation offers this many ids beyond the highest one in use, for hosts that join at the same time.
+NUM_NEW_SLOTS: Final = 32
 #: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
 STOP_REQUESTED = "asked: "
 
@@ -127,7 +132,10 @@ class BasePeer(ABC):
         self.control = ControlLinks(
             config, identity, schedule, parts, self.transport, self.metrics, self.monitor, spans, self._rival_seen.set
         )
-        self._link_watch = LinkWatch(self.control.coordination, self.transport, prints=config.task == SCRIPT)
+        self.edge_rates = EdgeRates()
+        self._link_watch = LinkWatch(
+            self.control.coordination, self.transport, self.edge_rates, prints=config.task == SCRIPT
+        )
         self.monitor.parts = lambda: self.control.progress().parts
         self.monitor.end, self.monitor.reason = self._end_of_training, self._reason
 
@@ -148,6 +156,7 @@ class BasePeer(ABC):
             deadline=deadline,
             transport=self.transport,
             link=self._link_watch.status,
+            edge_rates=self.edge_rates,
             fates=fates,
             evaluation=evaluation,
             figures=PeerSummary,
@@ -198,7 +207,7 @@ class BasePeer(ABC):
         finally:
             for task in self._background:
                 task.cancel()
-            control.announce_exit()
+            control.announce_exit(is_complete=self._is_complete)
             for protocol in (control.stepping, control.calling):
                 if protocol is not None:
                     protocol.close()
@@ -220,13 +229,13 @@ class BasePeer(ABC):
         book, neighbors = await address_book(self.bound), self.control.neighbors
         if self.stop_reason:
             return
-        neighbors.add_addresses(book)
-        neighbors.connect(0)
+        self._background.append(neighbors.start(book))
         address = neighbors.addresses.get(self.peer, address)
         machine = socket.gethostname() if self.config.task == SCRIPT else ""
         own = {"address": address, "machine": machine, "start_clock": self._joining.first_model}
         self.control.announce(State.STARTING, checkpoints=checkpoints, **own)
         self._background += map(asyncio.create_task, (self._joining.keep_introducing(), self._defend_slot()))
+        self._background.append(asyncio.create_task(keep_healing(self.control)))
         if self.config.task == SCRIPT:
             self._background.append(asyncio.create_task(self._joining.keep_calling_first()))
         with suppress(Interrupted):
@@ -295,14 +304,19 @@ class BasePeer(ABC):
         The new peer takes the first slot in the list. Scripts often start simultaneously, so recently offered slots are listed last.
         """
         now, coordination = self._loop.time(), self.control.coordination
-        records = [coordination.members.get(slot) for slot in range(self.config.peers)]
+        num_slots = coordination.members.num_slots
+        records = [coordination.members.get(slot) for slot in range(num_slots)]
         empty = sorted(coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
-        if empty and self.config.task == SCRIPT:
-            self._offered[empty[0]] = now + OFFER_SECONDS
+        new = [*range(num_slots, min(num_slots + NUM_NEW_SLOTS, self.identity.max_peers))]
+        new.sort(key=lambda slot: self._offered.get(slot, now) > now)
+        if (offered := empty or new) and self.config.task == SCRIPT:
+            self._offered[offered[0]] = now + OFFER_SECONDS
         return Invitation(
             options=json.dumps(options_of_run(self.config.model_dump(mode="json", exclude_unset=True))),
-            addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(self.config.peers)],
+            addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(num_slots)],
             empty_slots=empty,
+            new_slots=new,
+            growth_obstacle=growth_obstacle(self.config, self.schedule),
             release=__version__,
             machines=[record.machine if record else "" for record in records],
             lost_slots=[record.slot for record in records if record and not coordination.is_alive(record.slot)],
@@ -313,6 +327,7 @@ class BasePeer(ABC):
         config = self.config
         return StatusReply(
             num_peers=config.peers,
+            num_added=self.control.coordination.members.num_slots - config.peers,
             run=config.run,
             algorithm=config.algorithm,
             topology=config.topology,

@@ -8,22 +8,26 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from grapevine.daemon.mean_model import PREFIX as OF_MEAN
 from grapevine.daemon.mean_model import MeanModel
+from grapevine.daemon.neighbors import Neighbors
 from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.piece_streams import PREFIX as OF_MEAN
+from grapevine.daemon.ring_watch import PREFIX as OF_RING_WATCH
+from grapevine.daemon.ring_watch import RingWatch
 from grapevine.members.records import Closed, Member, NewRecord, State
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
-from grapevine.options.config import Config
+from grapevine.options.config import SCRIPT, Config
 from grapevine.protocols.gossip.broadcast import BroadcastLinks, decode, encode
 from grapevine.protocols.gossip.closing import make_closing
 from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
+from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.shared_calls.messages import PREFIX
 from grapevine.system.logs import event
-from grapevine.transport.base import ExchangeKey, Identity, LossReason, Transport
+from grapevine.transport.base import RELEASED, ExchangeKey, Identity, LossReason, Transport
 from grapevine_topology import Schedule
 
 if TYPE_CHECKING:
@@ -71,62 +75,6 @@ class Change(asyncio.Event):
                 timer.cancel()
 
 
-class Neighbors:
-    """Chooses the peers to which this peer keeps links (`wanted`), and gives their addresses to the transport.
-
-    Attributes:
-        addresses: The address of each peer. The user supplies the initial values. Membership records override them, because a restarted
-            peer may have a new address.
-    """
-
-    def __init__(self, peer: int, schedule: Schedule, transport: Transport, metrics: PeerMetrics) -> None:
-        self.wanted: set[int] = set()
-        self.addresses: dict[int, str] = {}
-        self._missing: set[int] = set()  # peers without a link at the last call of `bypass_lost_peers`
-        self._peer = peer
-        self._schedule = schedule
-        self._transport = transport
-        self._metrics = metrics
-
-    def add_addresses(self, addresses: Mapping[int, str]) -> None:
-        """Store new addresses, and connect to the wanted peers among them. Empty addresses are ignored."""
-        new = {slot: address for slot, address in addresses.items() if address and self.addresses.get(slot) != address}
-        self.addresses |= new
-        if new:
-            self._transport.set_members(self.addresses)
-        if moved := {slot: new[slot] for slot in self.wanted & new.keys()}:
-            self._transport.connect(moved)
-
-    def connect(self, round: int) -> None:
-        """Connect to the neighbours that this peer has in that round. The links to neighbours of earlier rounds stay open."""
-        self._add_wanted(self._schedule.links(round, self._peer))
-
-    def bypass_lost_peers(self) -> None:
-        """If the link to a peer is lost, connect to the neighbours of that peer, so that the graph of links stays connected.
-
-        Call this every second. A peer counts as lost if there was no link to it at two calls in a row. If one of its neighbours has no
-        known address, no process runs there. So the neighbours of that one are added too. This is only for algorithms that work on any
-        connected graph."""
-        missing = set(self.missing())
-        lost = missing & self._missing
-        self._missing = missing
-        while behind := {j for slot in lost for j in self._schedule.links(0, slot)} - self.wanted - {self._peer}:
-            self._add_wanted(behind)
-            lost = behind - self.addresses.keys()
-
-    def _add_wanted(self, peers: Iterable[int]) -> None:
-        new = set(peers) - self.wanted
-        if new:
-            self.wanted |= new
-            for peer in new:
-                self._metrics.neighbor(peer)
-            self._transport.connect({peer: self.addresses[peer] for peer in sorted(new) if peer in self.addresses})
-
-    def missing(self) -> list[int]:
-        """Return the peers to which there should be a link, but is none."""
-        return sorted(self.wanted - set(self._transport.linked()))
-
-
 class ControlLinks:
     """Dispatches the transport's events to the protocols, the log and the metrics. Implements `Listener`.
 
@@ -163,12 +111,14 @@ class ControlLinks:
         self.spans = spans
         self.state_changed = Change()
         self.refusals: dict[int, RefusedLink] = {}
-        self.neighbors = Neighbors(self.peer, schedule, transport, metrics)
         self.broadcast_links: BroadcastLinks | None = None
         if algorithm is not None and algorithm.broadcast is not None:
             self.broadcast_links = BroadcastLinks(
                 algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
             )
+        self.ring_watch: RingWatch | None = None
+        if isinstance(algorithm, RingAlgorithm):
+            self.ring_watch = RingWatch(transport, is_script=config.task == SCRIPT)
         self.stepping: StepDriver | None = None
         self.calling: CallDriver | None = None
         self.means: MeanModel | None = None
@@ -182,6 +132,11 @@ class ControlLinks:
             idle=() if algorithm is None else algorithm.idle_peers,
             process=identity.process,
         )
+        self.neighbors = Neighbors(self.coordination, transport, metrics)
+        records = self.coordination.dissemination
+        records.wake_at = self._send_records_at
+        self._records_timer: asyncio.TimerHandle | None = None
+        records.needs_all_heartbeats = config.task == SCRIPT or config.method.shares_batches
         self.on_membership: Callable[[], None] = lambda: None
         self.on_broadcast: Callable[[], None] = lambda: None
         self._algorithm = algorithm
@@ -224,17 +179,24 @@ class ControlLinks:
             changes: New values of other fields in its record.
         """
         self.coordination.announce(state, self._now(), **changes)
-        self.on_membership()
+        self._membership_changed()
         self.state_changed.set()
 
     def publish_loop(self, **changes: Any) -> None:
         """Publish new values of fields in the `LoopProgress` of this peer."""
         self.coordination.publish_loop(self.coordination.members.own.loop._replace(**changes), self._now())
 
-    def announce_exit(self) -> None:
+    def announce_exit(self, *, is_complete: bool = False) -> None:
         """Publish that this peer is about to exit. It closes its links itself, so their end is no longer logged as a failure."""
-        self.announce(State.DRAINING)
+        self.announce(State.DRAINING, is_complete=is_complete)
         self._is_leaving = True
+        self.coordination.dissemination.wake_at = None
+        if self._records_timer is not None:
+            self._records_timer.cancel()
+
+    def _send_records_at(self, when: float) -> None:
+        wake = self.coordination.dissemination.wake
+        self._records_timer = asyncio.get_running_loop().call_at(when, lambda: wake(max(when, self._now())))
 
     def claim_slot(self) -> None:
         """Take over the id of this peer from another process. Call this only after that process has ended."""
@@ -252,6 +214,11 @@ class ControlLinks:
             self._seen.add(peer)
             log.warning("peer %d has no link to peer %d", self.peer, peer, extra=event("no-link", neighbor=peer))
 
+    def _membership_changed(self) -> None:
+        self.on_membership()
+        if not self._is_leaving:
+            self.neighbors.update()
+
     # events of the transport (`Listener`)
 
     def on_closed(self, peer: int, closed: Closed) -> None:
@@ -266,7 +233,7 @@ class ControlLinks:
         for change in urgent:
             self._log_change(peer, change)
         if urgent:
-            self.on_membership()
+            self._membership_changed()
         self._monitor.changed(changes)
         self.neighbors.add_addresses({after.slot: after.address for _, after in changes})
         is_claimed = self.coordination.members.rival is not None
@@ -300,14 +267,18 @@ class ControlLinks:
         for protocol in (self.stepping, self.broadcast_links, self.calling):
             if protocol is not None:
                 protocol.link_up(peer)
-        self.on_membership()
+        self._membership_changed()
         self.state_changed.set()
 
     def on_link_down(self, peer: int, reason: str) -> None:
         for protocol in (self.stepping, self.broadcast_links, self.calling, self.means):
             if protocol is not None:
                 protocol.link_down(peer)
-        if not self._is_leaving:
+        if reason == RELEASED:
+            self._seen.discard(peer)
+            self.coordination.link_down(peer, self._now(), is_released=True)
+            self._membership_changed()
+        elif not self._is_leaving:
             # If the peer has left or was silent before, the log already contains a message about it. So this one is less important.
             level = logging.WARNING if self.coordination.link_down(peer, self._now()) else logging.INFO
             lost = event("link-lost", neighbor=peer, reason=reason)
@@ -316,7 +287,7 @@ class ControlLinks:
             if self.broadcast_links is not None and not self.broadcast_links.broadcast.links:
                 alone = "peer %d trains alone until it can reach a neighbour again"
                 log.log(level, alone, self.peer, extra=event("alone"))
-            self.on_membership()
+            self._membership_changed()
         self.state_changed.set()
 
     def on_message(self, peer: int, data: bytes) -> str:
@@ -324,6 +295,8 @@ class ControlLinks:
             return self.calling.receive(peer, data)
         if self.means is not None and data.startswith(OF_MEAN):
             return self.means.receive(peer, data)
+        if self.ring_watch is not None and data.startswith(OF_RING_WATCH):
+            return self.ring_watch.receive(peer, data)
         if self.stepping is not None:
             return self.stepping.receive(peer, data)
         if self.broadcast_links is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -27,6 +27,21 @@ class LinkExchange:
     vector: Tensor | None = None
     lost: str = ""
     ended_at: float = math.inf
+
+    @property
+    def progress_at(self) -> float:
+        return self.handle.progress_at
+
+    @property
+    def weights(self) -> tuple[float, float]:
+        return self.handle.weight, self.handle.remote_weight or 0.0
+
+    @property
+    def remote_round(self) -> int:
+        return self.handle.remote_round
+
+    def carry(self, copy: Tensor, weight: float) -> None:
+        self.handle.carry(copy, weight)
 
     def reply(self, vector: Tensor) -> None:
         self.handle.reply(vector)
@@ -54,22 +69,33 @@ class LinkCarrier:
         self.inboxes: dict[int, Tensor] = {}
         self.report_loss = control.report_loss
         self._transport = control.transport
+        self._ring_watch = control.ring_watch
         self._spans = control.spans
         self._on_change = on_change
         self._requests: dict[int, Tensor] = {}
 
-    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> list[LinkExchange]:
+    def open_exchanges(self, round: int, effect: Exchange, peers: Mapping[int, float]) -> list[LinkExchange]:
         exchanges: list[LinkExchange] = []
         key = ExchangeKey(round, effect.phase)
         for peer in sorted(peers):
             inbox = effect.buffers.get(peer)
             if inbox is None and peer in effect.receive:
                 inbox = _buffer(self.inboxes, len(exchanges), effect.receive[peer], effect.dtype)
-            handle = self._transport.exchange(peer, key, effect.send.get(peer), inbox, atomic=effect.atomic)
+            handle = self._transport.exchange(
+                peer, key, effect.send.get(peer), inbox, atomic=effect.atomic, weight=peers[peer]
+            )
             if peer in effect.send and not effect.atomic:
                 self._transport.abort_on_next_link(peer, key)
             exchanges.append(self._watch(peer, effect, handle, inbox))
         return exchanges
+
+    def open_carried(self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float) -> LinkExchange:
+        key = self._transport.carried_key(peer)
+        handle = self._transport.exchange(peer, key, vector, buffer, atomic=True, weight=weight, round=round)
+        return self._watch(peer, Exchange.swap((peer,), vector), handle, buffer)
+
+    def offers(self) -> Mapping[int, int]:
+        return self._transport.offers()
 
     def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> LinkExchange | None:
         def on_received() -> None:
@@ -86,7 +112,7 @@ class LinkCarrier:
 
     def _watch(self, peer: int, effect: Exchange, handle: ExchangeHandle, inbox: Tensor | None) -> LinkExchange:
         """Wrap a transport handle in a `LinkExchange`, whose result is filled in when the transfer ends."""
-        exchange, opened_at = LinkExchange(peer, handle.key.round, handle), time.monotonic()
+        exchange, opened_at = LinkExchange(peer, handle.round, handle), time.monotonic()
 
         def on_outcome(future: asyncio.Future[Outcome]) -> None:
             outcome = future.result()
@@ -98,6 +124,8 @@ class LinkCarrier:
                 exchange.lost = str(outcome.lost)
             self._on_change(exchange)
 
+        if self._ring_watch is not None:
+            self._ring_watch.watch(peer, handle, sends=peer in effect.send, receives=inbox is not None)
         handle.outcome.add_done_callback(on_outcome)
         if self._spans is not None and (traceparent := self._spans.exchange(peer, effect, handle)):
             self._transport.send_trace(peer, handle.key, traceparent)

@@ -16,6 +16,7 @@ from grapevine.assembly.parts import parameter_server_of
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.healing import heal
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
@@ -81,9 +82,11 @@ class Joining:
         self._loop = asyncio.get_running_loop()
         self._started_at = 0.0
         self._deserted_at = math.inf
+        self._copied_at = -math.inf  # when a copy of the start state last made progress, at any peer
         self._linked_at: float | None = None
         self._refusal = ""  # why the latest attempt to copy the state of a neighbour failed
         self._state_lost = False
+        self._last_unknown = self._peer
         self._is_alone = False  # whether no neighbour responds at any known address
 
     async def run(self) -> None:
@@ -93,6 +96,7 @@ class Joining:
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_SECONDS):
                     await self._control.state_changed.wait()
+        heal(self._control)
         if self._state_lost and not (self.resumed or self.is_late):
             message = "peer %d starts again at round 0: all peers have restarted, and none has the model"
             log.error(message, self._peer, extra=event("state-lost"))
@@ -102,6 +106,9 @@ class Joining:
         coordination, own = self._coordination, self._coordination.members.own
         self._control.state_changed.clear()
         self._check_refusals()
+        if (healer := coordination.healer) and not healer.begins_incomplete and self._may_begin_incomplete():
+            healer.begins_incomplete = True
+            heal(self._control)
         if not self.begins and (self._is_alone or self._is_deserted()):
             raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: all members of the run left before this peer could join")
         if (earlier := coordination.members.rival) is not None:
@@ -151,6 +158,10 @@ class Joining:
         is_open = config.task == SCRIPT and has_open_size(config.algorithm, config.partition)
         return 1 if config.min_peers and is_open and self._loop.time() >= self._deadline else config.min_peers
 
+    def _may_begin_incomplete(self) -> bool:
+        peers = self._config.peers
+        return (self._min_peers or peers) < peers or self._coordination.is_late or self._loop.time() >= self._deadline
+
     def _has_records(self) -> bool:
         """Return whether this peer has probably received the records of all running peers.
 
@@ -180,11 +191,15 @@ class Joining:
     def _present(self) -> list[int]:
         """Return the ids of all running peers, including this one."""
         coordination = self._coordination
-        return [j for j in range(self._config.peers) if j == self._peer or coordination.is_alive(j)]
+        return [j for j in range(coordination.members.num_slots) if j == self._peer or coordination.is_alive(j)]
 
     def _check_time(self) -> None:
         """Raise Fatal if the training has not started within `--start-timeout`, or within twice this time if enough peers are present."""
         now = self._loop.time()
+        if self._coordination.is_any_copying():
+            self._copied_at = now
+        if now < self._copied_at + self._config.start_timeout:
+            return
         if now < self._deadline or (
             self._is_enough(self._present()) and now < self._deadline + self._config.start_timeout
         ):
@@ -205,6 +220,8 @@ class Joining:
     def _check_refusals(self) -> None:
         """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
         refusals, wanted = self._control.refusals, self._neighbors.wanted
+        if (healer := self._coordination.healer) is not None:  # an unanswered probe says nothing about the options
+            wanted = set(healer.schedule.current.links(self._control.round, self._peer))
         temporary = (*TEMPORARY, "run") if self.expected else TEMPORARY  # a neighbour is about to leave the last phase
         reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in temporary]
         if reasons and len(reasons) == len(wanted):
@@ -219,14 +236,13 @@ class Joining:
         """Regularly send the record of this peer to peers without a link to it, because they may not have its address. Never returns.
 
         During the training, a peer does this only if it has lost all links, because another process may have taken over its id. If the
-        algorithm uses a broadcast, this method also replaces links to lost peers."""
+        graph can heal, it also contacts the addresses of peers without a record, whose neighbours may all be absent."""
         while True:
             await asyncio.sleep(INTRODUCE_SECONDS)
-            if self._control.broadcast_links is not None:
-                self._neighbors.bypass_lost_peers()
             has_links = bool(self._transport.linked())
             is_training = self._coordination.members.own.state >= State.TRAINING
             if has_links and is_training:
+                await asyncio.gather(*map(self._introduce_to, self._next_unknown(1)))
                 continue
             addresses = dict(self._neighbors.addresses)
             missing = self._neighbors.missing()
@@ -234,9 +250,19 @@ class Joining:
                 missing += [j for j in addresses if j not in missing and j != self._peer]
             if has_links or is_training or (self.expected or self._config.min_peers) != 1:
                 missing = missing[:INTRODUCE_TO]
+            missing += [j for j in self._next_unknown(INTRODUCE_TO) if j not in missing]
             answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
             has_links |= bool(self._transport.linked())
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
+
+    def _next_unknown(self, count: int) -> list[int]:
+        """Return the next few peers, in turn, that have an address but no record. Return none if the graph can't get an edge to them."""
+        if self._coordination.healer is None:
+            return []
+        unknown = self._neighbors.addresses.keys() - self._coordination.members.held.keys()
+        chosen = sorted(unknown, key=lambda j: (j <= self._last_unknown, j))[:count]
+        self._last_unknown = chosen[-1] if chosen else self._peer
+        return chosen
 
     async def keep_calling_first(self) -> None:
         """Keep contacting the address of peer 0 while it is lost, if this peer has the lowest remaining id. Never returns.
@@ -260,7 +286,8 @@ class Joining:
         except PeerUnreachable:
             return False
         self._control.on_members(slot, members)
-        return any(member.slot in self._neighbors.wanted and member.state < State.DRAINING for member in members[:1])
+        running = [member.slot for member in members[:1] if member.state < State.DRAINING]
+        return any(self._coordination.healer is not None or j in self._neighbors.wanted for j in running)
 
     # the slot
 
@@ -378,7 +405,7 @@ class JoiningWithState(Joining):
             except BadSnapshot as error:
                 message = f"peer {self._peer}: the checkpoint of round {start.round} {error}"
                 raise Fatal(ExitCode.CONFIG, message) from None
-            self._own_state = Checkpoint(*start[:2])
+            self._own_state, self._copied_at = Checkpoint(*start[:2]), self._loop.time()
             message = "its own checkpoint" if owner is None else f"the checkpoint of peer {owner}"
             self.resumed = f"round {start.round}, from {message}"
             if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
@@ -398,6 +425,7 @@ class JoiningWithState(Joining):
             if (record := members.get(j)) is not None and record.loop.frozen == source.loop.frozen:
                 try:
                     await self.copy_frozen(j)
+                    self._copied_at = self._loop.time()
                     return True
                 except PeerUnreachable as missing:
                     self._refusal = f"peer {j} did not send its frozen weights: {missing}"
@@ -412,7 +440,7 @@ class JoiningWithState(Joining):
             try:
                 if (snapshot := await self._receive(j)) is not None:
                     await self._snapshots.restore(snapshot)
-                    self.first_model = first.start_clock
+                    self.first_model, self._copied_at = first.start_clock, self._loop.time()
                     return True
             except BadSnapshot as error:
                 self._refusal = f"the state of peer {j} {error}"

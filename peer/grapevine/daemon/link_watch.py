@@ -9,6 +9,7 @@ from typing import ClassVar, Final
 
 from grapevine.members.digest import publish_every
 from grapevine.members.links import MAX_FORWARDER, MAX_LINKS, ROUTES, LinkStatus, Pair, by_pair, describe
+from grapevine.monitoring.report.edge_rates import EdgeRates
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.system.logs import event
 from grapevine.system.own_process import print_notice
@@ -45,9 +46,10 @@ class LinkWatch:
     #: The peers of one process share a terminal, so only the first of these prints.
     _printing: ClassVar[list[LinkWatch]] = []
 
-    def __init__(self, coordination: Coordination, transport: Transport, *, prints: bool) -> None:
+    def __init__(self, coordination: Coordination, transport: Transport, rates: EdgeRates, *, prints: bool) -> None:
         self._coordination, self._members = coordination, coordination.members
         self._transport = transport
+        self._rates = rates
         self._prints = prints
         self._every = publish_every(self._members.num_slots)
         self._now = asyncio.get_running_loop().time
@@ -64,7 +66,7 @@ class LinkWatch:
             while True:
                 self._check()
                 self._report()
-                await asyncio.sleep(CHECK_SECONDS)
+                await asyncio.sleep(CHECK_SECONDS * self._every)
         finally:
             if self._prints:
                 self._printing.remove(self)
@@ -79,7 +81,7 @@ class LinkWatch:
             traffic = self._transport.traffic()[peer]
             route = "forwarded" if traffic.forwarder else "direct"
             seconds = math.nan if self._is_silent(peer) else traffic.round_trip_seconds
-            return LinkStatus(peer, route, traffic.forwarder[:MAX_FORWARDER], seconds)
+            return LinkStatus(peer, route, traffic.forwarder[:MAX_FORWARDER], seconds, *self._rates.recent(peer, now))
         if member is None or member.has_left:
             return LinkStatus(peer, "")
         return LinkStatus(peer, "connecting" if self._is_live(peer) else "missing")
@@ -117,7 +119,7 @@ class LinkWatch:
 
     def _report(self) -> None:
         slot, held = self._members.slot, self._members.held
-        live = {peer for peer in held if self._is_live(peer)}
+        live = {peer for peer in (held if self._prints else (slot, *self._live_neighbors())) if self._is_live(peer)}
         reports = {peer: held[peer].member.digest.links for peer in live if self._prints} | {slot: self.published()}
         if not self._reported and all(link.route == "direct" for links in reports.values() for link in links):
             return

@@ -1,72 +1,67 @@
-"""Averages the models of all peers at the end of training, with an all-reduce that works on any connected graph.
+"""Averages the models of all peers at the end of training, with a pipelined tree all-reduce that works on any connected graph.
 
-The vector is split into pieces, several of which are in flight at once. Each piece is reduced in a depth-first traversal: a peer forwards
-the request to unvisited neighbours, and adds their replies to its own piece. The mean is then broadcast along the same tree. So a link
-carries the model once in each direction, and a lost peer is simply left out of the mean. The number of hops grows with the number of peers,
-which is acceptable once per training.
+1. Survey: the root floods a request, and the replies list the links of all peers. It chooses a spanning tree from them.
+2. Reduce: each peer adds the pieces of its children to its own ones, and streams the sums to its parent.
+3. Broadcast: meanwhile, the finished pieces of the mean flow down the same tree.
+
+A link of the tree carries the model once in each direction, and the depth only adds its latency. A peer needs memory for the mean, and a
+window of pieces for each of these links. The order of the additions depends only on the graph. If a peer or a link is lost, the root starts
+again, so all pieces are the mean of the same peers.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
+import heapq
+import secrets
 import zlib
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
-from typing import Final, Literal, NamedTuple, TypeAlias
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from typing import Final
 
-import torch
 from torch import Tensor
 
-from grapevine.protocols.gossip.algorithm import is_finite, zeros
+from grapevine.daemon.piece_streams import PIECE, Message, Rows, Stream, StreamBroken, Streams
+from grapevine.protocols.gossip.algorithm import zeros
 from grapevine.transport.base import Transport
-from grapevine.wire.encoding import Encoding, Number
 
-#: Begins each message, and distinguishes it from those of a broadcast.
-PREFIX: Final = b"\xfe"
-#: The elements of a piece, and how many pieces are sent at a time.
-PIECE, WINDOW = 1 << 15, 16
-#: A peer works on at most this many requests.
-MAX_REQUESTS: Final = 16 * WINDOW
-
-
-class Request(NamedTuple):
-    """A request for one piece of the mean model.
-
-    Attributes:
-        number: Matches the reply to the request.
-        kind: "sum" reduces this piece of all models, "put" stores the attached piece of the mean, and "get" returns a piece of the finished
-            mean.
-        start: The offset of the piece in the vector.
-        round: For "sum": how many rounds the models should include.
-        left: The peers that were not visited yet.
-    """
-
-    number: Number
-    kind: Literal["sum", "put", "get"]
-    start: Number
-    round: Number = 0
-    left: tuple[Number, ...] = ()
-
-
-class Reply(NamedTuple):
-    """The answer to a `Request`.
-
-    Attributes:
-        reached: The peers that executed the request; empty if it failed.
-    """
-
-    number: Number
-    reached: tuple[Number, ...]
-
-
-_ENCODING: Final = Encoding[Request | Reply](Request | Reply)
-#: The peers that a request has reached, and the piece that they return.
-Result: TypeAlias = tuple[tuple[int, ...], Tensor | None]
+#: A peer has more children only if the graph requires it, because they share its bandwidth.
+FAN_OUT: Final = 2
+#: A peer is left out of the mean after this many attempts have failed because of it.
+MAX_FAULTS: Final = 2
+#: The pause after a failed attempt, in which the peers can replace lost links.
+RETRY_SECONDS: Final = 1.0
+#: A peer remembers this many surveys, and takes part in each of them once.
+KEPT_SURVEYS: Final = 64
 
 
 def checksum(vector: Tensor) -> int:
     return zlib.crc32(vector.numpy().data)
+
+
+def spanning_tree(root: int, links: Mapping[int, Collection[int]]) -> Rows:
+    """Return the edges (parent, child) of a shallow tree, each parent's own edge first. It uses only links that both ends list."""
+    edges, reached = [], {root}
+    candidates = [(0, 0, root, 0)]  # children beyond FAN_OUT, depth, peer, children
+    while candidates:
+        _, depth, parent, count = heapq.heappop(candidates)
+        free = (j for j in links[parent] if j not in reached and parent in links.get(j, ()))
+        if (child := min(free, default=None)) is not None:
+            reached.add(child)
+            edges.append((parent, child))
+            heapq.heappush(candidates, (max(count + 2 - FAN_OUT, 0), depth, parent, count + 1))
+            heapq.heappush(candidates, (0, depth + 1, child, 0))
+    return tuple(edges)
+
+
+def _subtree(root: int, tree: Rows) -> Rows:
+    edges, reached = [], {root}
+    for edge in tree:
+        if len(edge) == 2 and edge[0] in reached and edge[1] not in reached:
+            reached.add(edge[1])
+            edges.append(edge)
+    return tuple(edges)
 
 
 class MeanModel:
@@ -75,11 +70,12 @@ class MeanModel:
     Args:
         size: The number of elements in the model, d.
         read: Given a slice and a round count, returns a copy of that piece of the local model, after that many rounds if possible.
-        timeout: How long to wait for a reply, in seconds.
+        timeout: How long a neighbour may be silent, in seconds.
 
     Attributes:
         received: The buffer in which incoming pieces of the mean are assembled.
         mean: The latest complete mean.
+        num_left_out: How many peers are missing from the last mean that this peer computed.
     """
 
     def __init__(
@@ -92,123 +88,112 @@ class MeanModel:
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
-        self._peer, self._num_elements, self._transport = peer, size, transport
-        self._read, self._timeout = read, timeout
-        self._numbers = itertools.count()
-        self._replies: dict[tuple[int, int], asyncio.Future[Result]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self.num_left_out = 0
+        self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
+        self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
+        self._streams = streams = Streams(peer, transport, self._serve, timeout)
+        self.receive, self.link_down, self.close = streams.receive, streams.link_down, streams.close
+
+    def uses(self, neighbor: int) -> bool:
+        """Return whether a transfer with this neighbour is in progress."""
+        return any(j == neighbor for j, _ in self._streams.open)
 
     async def compute(self, others: Collection[int], round: int) -> Tensor:
         """Return the mean [d] of this model and those of the other peers, and send it to them."""
-
-        async def average(start: int) -> None:
-            reached, total = await self._execute(Request(0, "sum", start, round, tuple(others)), None)
-            assert total is not None
-            await self._execute(Request(0, "put", start, 0, reached[1:]), total.div_(len(reached)))
-
-        await self._for_all_pieces(average)
-        return self._memory()
+        self.received, mean, faults = None, zeros(self._num_elements), Counter[int]()
+        while True:
+            members = {self._peer, *(j for j in others if faults[j] < MAX_FAULTS)}
+            rows = await self._survey(secrets.randbits(31), members)
+            links = {row[0]: members.intersection(row[1:]) for row in rows if row and row[0] in members}
+            if unheard := set[int]().union(*links.values()) - links.keys():  # their replies may have passed a lost peer
+                faults.update(unheard)
+                continue
+            tree = spanning_tree(self._peer, links)
+            try:
+                await self._reduce_at_root(tree, round, mean)
+            except StreamBroken as broken:
+                in_tree = [child for _, child in tree]
+                faults.update([broken.peer] if broken.peer in in_tree else in_tree)
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                self.received, self.num_left_out = mean, len(others) - len(tree)
+                return mean
 
     async def fetch(self, neighbor: int) -> Tensor:
         """Return the finished mean [d] of a neighbour. The caller must compare its checksum, because pieces can be missing."""
-
-        async def get(start: int) -> None:
-            _, piece = await self._ask(neighbor, Request(0, "get", start), None)
-            if piece is not None:
-                self._memory()[start : start + PIECE] = piece
-
-        await self._for_all_pieces(get)
+        with suppress(StreamBroken), self._streams.request(neighbor, "fetch") as stream:
+            await self._pass_down(stream, ())
         return self._memory()
 
-    def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+    async def _serve(self, stream: Stream, request: Message) -> None:
+        if request.kind == "survey":
+            if request.rows and request.number not in self._surveys:
+                await stream.write(rows=await self._survey(request.number, set(request.rows[0])))
+        elif request.kind == "reduce":
+            await self._reduce(stream, _subtree(self._peer, request.rows), request.number)
+        elif (mean := self.mean) is not None:
+            for place in self._places():
+                await stream.write(mean[place])
+            await stream.drain()
+
+    async def _survey(self, number: int, members: set[int]) -> Rows:
+        """Return a row (peer, *its neighbours) for this peer, and for each member that the survey reaches through it first."""
+        self._surveys.append(number)
+        neighbors, rows = sorted(members.intersection(self._transport.linked())), list[tuple[int, ...]]()
+        with ExitStack() as stack:
+            asked = [stack.enter_context(self._streams.request(j, "survey", number, ((*members,),))) for j in neighbors]
+            for stream in asked:
+                with suppress(StreamBroken):
+                    rows += await stream.read_rows()
+        return *rows, (self._peer, *neighbors)
+
+    async def _reduce_at_root(self, tree: Rows, round: int, mean: Tensor) -> None:
+        with ExitStack() as stack:
+            children = self._open_children(stack, tree, round)
+            for place in self._places():
+                mean[place] = (await self._sum(place, children, round)).div_(1 + len(tree))
+                for child in children:
+                    await child.write(mean[place])
+            for child in children:
+                await child.read_rows()
+
+    async def _reduce(self, parent: Stream, tree: Rows, round: int) -> None:
+        """Stream the sum of this subtree up and the mean down. Send an empty message when the whole subtree has the mean."""
+
+        async def pass_up() -> None:
+            for place in self._places():
+                await parent.write(await self._sum(place, children, round))
+
+        with ExitStack() as stack:
+            children = self._open_children(stack, tree, round)
+            tasks = asyncio.create_task(pass_up()), asyncio.create_task(self._pass_down(parent, children))
+            for task in tasks:
+                stack.callback(task.cancel)
+            await asyncio.gather(*tasks)
+            for child in children:
+                await child.read_rows()
+            await parent.write()
+
+    def _open_children(self, stack: ExitStack, tree: Rows, round: int) -> list[Stream]:
+        children = (child for parent, child in tree if parent == self._peer)
+        return [stack.enter_context(self._streams.request(j, "reduce", round, _subtree(j, tree))) for j in children]
+
+    async def _sum(self, place: slice, children: Sequence[Stream], round: int) -> Tensor:
+        total = await self._read(place, round)
+        for child in children:
+            total.add_(await child.read_piece(len(total)))
+        return total
+
+    async def _pass_down(self, parent: Stream, children: Sequence[Stream]) -> None:
+        for place in self._places():
+            self._memory()[place] = piece = await parent.read_piece(place.stop - place.start)
+            for child in children:
+                await child.write(piece)
+
+    def _places(self) -> Iterator[slice]:
+        return (slice(at, min(at + PIECE, self._num_elements)) for at in range(0, self._num_elements, PIECE))
 
     def _memory(self) -> Tensor:
         if self.received is None or self.received is self.mean:
             self.received = zeros(self._num_elements)
         return self.received
-
-    async def _for_all_pieces(self, work: Callable[[int], Awaitable[None]]) -> None:
-        starts = iter(range(0, self._num_elements, PIECE))
-
-        async def take_turns() -> None:
-            for start in starts:
-                await work(start)
-
-        await asyncio.gather(*(take_turns() for _ in range(WINDOW)))
-
-    async def _execute(self, request: Request, piece: Tensor | None) -> Result:
-        place, total = slice(request.start, request.start + PIECE), None
-        if request.kind == "get":
-            return ((), None) if self.mean is None else ((self._peer,), self.mean[place])
-        if request.kind == "sum":
-            total = await self._read(place, request.round)
-        elif piece is not None:
-            self._memory()[place] = piece
-        reached, left = [self._peer], set(request.left) - {self._peer}
-        while neighbors := left.intersection(self._transport.linked()):
-            left.remove(neighbor := min(neighbors))
-            further, part = await self._ask(neighbor, request._replace(left=tuple(left)), piece)
-            if total is not None and part is not None:
-                total.add_(part)
-            if total is None or part is not None:
-                reached += further
-                left.difference_update(further)
-        return tuple(reached), total
-
-    async def _ask(self, neighbor: int, request: Request, piece: Tensor | None) -> Result:
-        key = neighbor, next(self._numbers)
-        if neighbor not in self._transport.linked():
-            return (), None
-        reply = self._replies[key] = asyncio.get_running_loop().create_future()
-        self._send(neighbor, request._replace(number=key[1]), piece)
-        try:
-            with suppress(TimeoutError):
-                reached, answer = await asyncio.wait_for(reply, self._timeout)
-                if answer is None or (reached and len(answer) == self._size(request)):
-                    return reached, answer
-            return (), None
-        finally:
-            del self._replies[key]
-
-    def _size(self, request: Request) -> int:
-        return min(self._num_elements - request.start, PIECE)
-
-    def _send(self, neighbor: int, message: Request | Reply, piece: Tensor | None) -> None:
-        values = b"" if piece is None else piece.numpy().tobytes()
-        self._transport.send(neighbor, b"".join((PREFIX, _ENCODING.encode(message), b"\n", values)))
-
-    # events of the links
-
-    def receive(self, neighbor: int, data: bytes) -> str:
-        """Handle a message. Return "" if it is valid, otherwise what is wrong with it."""
-        header, _, values = data.removeprefix(PREFIX).partition(b"\n")
-        try:
-            message = _ENCODING.decode(header)
-            piece = torch.frombuffer(bytearray(values), dtype=torch.float32) if values else None
-        except ValueError:
-            return "it sent an invalid message"
-        if piece is not None and not is_finite(piece):
-            return "it sent a model that is not finite"
-        if isinstance(message, Reply):
-            if (reply := self._replies.get((neighbor, message.number))) is not None and not reply.done():
-                reply.set_result((message.reached, piece))
-            return ""
-        size = self._size(message)
-        if message.start < 0 or size < 1 or len(values) != (4 * size if message.kind == "put" else 0):
-            return "it sent an invalid piece of a model"
-        if len(self._tasks) >= MAX_REQUESTS:
-            return "it sent too many requests"
-        self._tasks.add(task := asyncio.create_task(self._reply(neighbor, message, piece)))
-        task.add_done_callback(self._tasks.discard)
-        return ""
-
-    async def _reply(self, neighbor: int, request: Request, piece: Tensor | None) -> None:
-        reached, result = await self._execute(request, piece)
-        self._send(neighbor, Reply(request.number, reached), result)
-
-    def link_down(self, neighbor: int) -> None:
-        for (peer, _), reply in self._replies.items():
-            if peer == neighbor and not reply.done():
-                reply.set_result(((), None))

@@ -13,10 +13,11 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from grapevine.assembly.parts import make_round_settings, max_rounds
+from grapevine.assembly.parts import has_replicas, make_round_settings, max_rounds
 from grapevine.daemon.base_peer import AddressBook, BasePeer, BoundPorts
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.joining import JoiningWithState
+from grapevine.daemon.partition_watch import PartitionWatch
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.script_watch import is_cut_off
@@ -27,10 +28,12 @@ from grapevine.members.records import State
 from grapevine.monitoring.evaluation import Evaluation
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.monitoring.tracing import open_tracing
+from grapevine.monitoring.web.cluster_monitor import PeerEnd
 from grapevine.options.config import Config
 from grapevine.protocols.gossip.algorithm import RoundBroken
 from grapevine.protocols.gossip.host import Stopped
 from grapevine.protocols.gossip.outliers import CORRUPT, OUTLIER
+from grapevine.protocols.gossip.partitions import Split
 from grapevine.protocols.gossip.round import RoundReport
 from grapevine.security.keyring import is_local
 from grapevine.system.event_loop import Interrupted, unless_stopped
@@ -41,6 +44,7 @@ from grapevine.training.gradient_process import GradientWorkerDied, GradientWork
 from grapevine.training.task import Task
 from grapevine.training.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeKey, Transport
+from grapevine.transport.codec import AFTER_ALL_ROUNDS
 from grapevine.wire.gossip_pb2 import StatusReply
 
 __all__ = ["BoundPorts", "Peer"]
@@ -51,8 +55,6 @@ log = logging.getLogger("grapevine.peer")
 LAST_ROUND_SECONDS = 2.0
 #: How long the trainer may need to finish its chunk at the end of the training. After that, the peer no longer waits for its thread.
 TRAINER_SECONDS = 10.0
-#: A round number beyond any real one. In asynchronous algorithms, a neighbour may be any number of rounds ahead.
-AFTER_ALL_ROUNDS = 1 << 62
 #: If the link to a peer is lost, how long to wait for the record in which that peer announces its exit.
 GOODBYE_SECONDS = 2.0
 #: After its time limit, a peer with a stale model waits this long for the others to end the training, because their clocks differ.
@@ -71,6 +73,7 @@ class Peer(BasePeer):
     Attributes:
         has_reached_limit: Whether a limit for rounds, samples or seconds has ended the training.
         newer_peer: After the training, the peer with the newest model if this one has missed steps, for instance because it was idle.
+        split: After a complete training, why the peers have no common model. The caller must save the model, and then fail.
     """
 
     _joining: JoiningWithState
@@ -86,6 +89,7 @@ class Peer(BasePeer):
     ) -> None:
         self.has_reached_limit = False
         self.newer_peer: int | None = None
+        self.split: Split | None = None
         self._trainer_stopped = False
         self._fates: Counter[str] = Counter()  # chunks by what happened to them; only the trainer's thread writes it
         self._time_limit: asyncio.TimerHandle | None = None
@@ -114,6 +118,7 @@ class Peer(BasePeer):
         self.snapshots: Snapshots = Snapshots(config, parts, control, self.runner, self.seconds)
         self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
+        self.partitions = PartitionWatch(control, self.runner.host)
         self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
             self._task_steps = self.runner.task_steps = TaskSteps(
@@ -157,14 +162,15 @@ class Peer(BasePeer):
             await self._join(address_book, self._checkpoints.found)
             if not self.stop_reason:
                 await self._train()
+            if self._is_complete and self.parts.task is not None:  # a script gets it with the final mean
+                self.split = self.partitions.split()
             if self._task_steps is not None and self.has_reached_limit:
                 with suppress(Interrupted):
                     await unless_stopped(self._stop_requested, self._task_steps.finish())
             if linger and not self._stop_requested.is_set():
-                last = control.round + 1 if self.parts.algorithm.has_rounds else AFTER_ALL_ROUNDS
                 # Neighbours that still want to exchange vectors get a refusal at once. Otherwise they would wait until their deadlines.
-                self.transport.advance(ExchangeKey(last, 0))
-                control.announce(State.FINISHED)
+                self.transport.advance(ExchangeKey(AFTER_ALL_ROUNDS, 0))
+                control.announce(State.FINISHED, is_complete=self._is_complete)
                 await self._stop_requested.wait()
         return self.summary()
 
@@ -178,6 +184,9 @@ class Peer(BasePeer):
             begin()
         trainer.start()
         self._evaluation.start()
+        if has_replicas(self.config):
+            seconds_before = self.snapshots.seconds_before if self._joining.is_late else 0.0
+            self._background.append(asyncio.create_task(self.partitions.run(seconds_before)))
         if self.config.max_seconds is not None:
             seconds = max(self.config.max_seconds - self.snapshots.seconds_before, 0.0)
             self._time_limit = self._loop.call_later(seconds, self._reach_time_limit)
@@ -197,7 +206,7 @@ class Peer(BasePeer):
             else:
                 raise Fatal(ExitCode.LOST, broken.sentence(self.config.algorithm)) from None
         finally:
-            self.runner.host.exchanger.cancel_all()  # requests for the next round
+            self.runner.host.cancel_exchanges()
             self.snapshots.end()
             self._ended_at = self._loop.time()
             if task_steps is not None:
@@ -213,15 +222,20 @@ class Peer(BasePeer):
         control, limit = self.control, max_rounds(self.config, self.peer)
         self._check_samples()  # a checkpoint may have reached this limit already
         while (limit is None or control.round < limit) and not self.stop_reason:
-            control.neighbors.connect(control.round)
+            control.neighbors.update()
             report = await self.runner.run_round()
             if report is None:
                 continue
             if self.parts.algorithm.shares_batches:  # a step has no exchanges that could be dropped
                 self.runner.totals.count_alone(is_cut_off(control))
+            elif control.coordination.healer is not None and not (report.num_received or report.lost):
+                # A repaired graph has no edges to lost peers, so no exchange with them is dropped.
+                self.runner.totals.rounds_alone += is_cut_off(control)
+            self.edge_rates.add(report.mixed, self._loop.time())
             self.metrics.round(report)
             self.monitor.round(report)
             self._log_refused(report)
+            self.partitions.add(report)
             if self._task_steps is not None:
                 await self._task_steps.round_ended()
             self._check_samples()
@@ -350,6 +364,9 @@ class Peer(BasePeer):
         status = super().status()
         status.samples_clock = self.parts.algorithm.state.samples_clock
         return status
+
+    def _end_of_training(self) -> PeerEnd | None:
+        return PeerEnd("failed", self.split.sentence) if self.split else super()._end_of_training()
 
     def _digest(self) -> Digest:
         return super()._digest()._replace(**self.runner.awaited_peers())

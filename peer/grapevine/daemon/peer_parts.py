@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from grapevine.assembly.elasticity import MAX_GROWTH, growth_obstacle, schedule_of_peer
 from grapevine.assembly.parts import (
     handshake_options,
     make_accumulator,
@@ -121,7 +122,8 @@ def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **
         flag(name): "none" if value is None else str(value) for name, value in handshake_options(config).items()
     }
     settings["the schedule (--topology, --seed)"] = schedule.digest()
-    return Identity(config.run, peer, config.peers, fingerprint, settings | more)
+    max_growth = 0 if growth_obstacle(config, schedule) else MAX_GROWTH
+    return Identity(config.run, peer, config.peers, fingerprint, settings | more, max_growth=max_growth)
 
 
 def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:
@@ -132,15 +134,15 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     Args:
         notify: A function that the trainer calls after each chunk.
     """
-    if peer >= config.peers:
-        raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
     task = load_task(config.task, check=False)
     device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
     data = check_task(task)
     scenario = make_real_scenario(config)
-    schedule = make_schedule(config)
+    schedule = schedule_of_peer(config, make_schedule(config), peer)
+    if peer >= config.peers and (obstacle := growth_obstacle(config, schedule)):
+        raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}, and {obstacle}")
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
-    shares = make_shares(config, task, data)
+    shares = make_shares(config, task, data, peer + 1)
     order = partial(make_stream, config, shares, peer)
     # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
     gradient_worker, trainer_kind = make_gradient_worker(config, peer, task, data, order())
@@ -148,8 +150,13 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         master = make_model(config, task)
         fingerprint = master.layout.fingerprint()
         algorithm = make_algorithm(config, peer, master.vector, make_optimizer(config, task, master, master.vector))
-        accumulator = make_accumulator(config, master.vector, partial(make_optimizer, config, task, master))
-        stragglers, chunk_seconds = make_stragglers(config, scenario)[peer], nominal_chunk_seconds(config, scenario)
+        accumulator = make_accumulator(
+            config, master.vector, partial(make_optimizer, config, task, master), owns_worker=True
+        )
+        stragglers, chunk_seconds = (
+            make_stragglers(config, scenario, peer + 1)[peer],
+            nominal_chunk_seconds(config, scenario),
+        )
         return Parts(
             task=task,
             schedule=schedule,

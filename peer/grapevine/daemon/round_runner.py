@@ -40,6 +40,7 @@ from grapevine.protocols.gossip.host import (
     Advance,
     CatchUp,
     CloseBatch,
+    CopyVector,
     FinishChunk,
     OpenBatch,
     RoundInterpreter,
@@ -175,6 +176,8 @@ class RoundRunner:
                     self._algorithm.state.continue_from(round, samples_clock)
                     self._algorithm.continue_with(vector)
 
+        if state is not None:
+            self.host.carried.cancel_all()
         if self._control.broadcast_links is None:
             await self.off_loop(take_over)
         else:  # on the event loop, because messages of the broadcast also change the model there
@@ -213,6 +216,8 @@ class RoundRunner:
                 spans.round_broken(error)
             raise
         self.totals.add(action)
+        if self._control.ring_watch is not None:
+            self._control.ring_watch.round_ends(action.round, action.timing.total)
         if spans is not None:
             spans.round_ends(action)
         return action
@@ -278,6 +283,8 @@ class RoundRunner:
                     self.host.check_stop()
                     await control.state_changed.next()
                 return was_in_flight
+            case CopyVector(source, target):
+                await self.off_loop(lambda: target.copy_(source))
             case CatchUp():
                 return await self._catch_up(action)
             case Publish(message):

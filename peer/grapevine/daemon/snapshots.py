@@ -23,6 +23,7 @@ from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, unpack
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.copying import copying_from
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.members.records import State
@@ -155,32 +156,39 @@ class Snapshots:
 
     # snapshots of other peers
 
-    async def fetch(self, peer: int) -> Snapshot:
+    async def fetch(self, peer: int, on_progress: Callable[[], object] = lambda: None) -> Snapshot:
         """Copy the snapshot of another peer. Raises PeerUnreachable, or BadSnapshot if it is invalid."""
-        async with self._control.transport.donor(self._control.neighbors.addresses[peer], peer) as donor:
+        async with copying_from(self._control, peer, on_progress) as donor:
             packed = await donor.complete_snapshot(self.max_bytes, timeout=self._config.round_timeout)
         return await asyncio.to_thread(unpack, packed)
 
     async def catch_up(self, action: CatchUp) -> bool:
-        """Bring this peer up to date with the other members of the ring. Return whether that succeeded. Raises Fatal on a timeout."""
+        """Bring this peer up to date with the other members of the ring. Return whether that succeeded. Raises Fatal on a stall."""
         if not action.sources:
             await self._runner.resume(action.round)
             return True
         seconds = self._runner.host.settings.agreement_timeout / 2  # the other members wait for this peer
+
+        def extend() -> None:
+            if not limit.expired():
+                limit.reschedule(asyncio.get_running_loop().time() + seconds)
+
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds) as limit:
                 for source in action.sources:
-                    if await self._catch_up_with(source, action):
+                    if await self._catch_up_with(source, action, extend):
                         return True
         except TimeoutError:
-            message = f"peer {self._peer} could not copy the model within {seconds:g} s, while the others waited for it"
+            message = (
+                f"peer {self._peer} received no part of the model for {seconds:g} s, while the others waited for it"
+            )
             advice = f"its link is too slow for --algorithm {self._config.algorithm}"
             raise Fatal(ExitCode.LOST, f"{message}; {advice}") from None
         return False
 
-    async def _catch_up_with(self, source: int, action: CatchUp) -> bool:
+    async def _catch_up_with(self, source: int, action: CatchUp, on_progress: Callable[[], object]) -> bool:
         try:
-            snapshot = await self.fetch(source)
+            snapshot = await self.fetch(source, on_progress)
             if (snapshot.samples_clock, snapshot.algorithm.get("finished_in")) != action.target:
                 return False
             await self.take_over(snapshot, action.round)

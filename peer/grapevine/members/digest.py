@@ -18,6 +18,8 @@ RECORDS_A_SECOND = 32
 MAX_SHARES = 8
 #: The maximum number of entries of `further`, and the maximum length of their names.
 MAX_FURTHER = 32
+#: The maximum number of losses in `history`.
+MAX_HISTORY = 64
 MAX_COUNT = 1 << 53
 MAX_AGE_SECONDS = 1e7
 _NOTHING: Mapping[Any, Any] = MappingProxyType({})
@@ -49,6 +51,7 @@ class Digest(NamedTuple):
     waits_seconds: float = 0.0
     rounds_alone: int = 0
     further: Mapping[str, float] = _NOTHING
+    history: tuple[float, ...] = ()
     script: ScriptStatus | None = None
     links: tuple[LinkStatus, ...] = ()
 
@@ -80,6 +83,7 @@ def invalid_field(digest: Digest, num_slots: int) -> str | None:
         "shares": all(0 <= share <= 1 for share in (*shares, *digest.waited_for.values(), *digest.closed_by.values())),
         "peers": all(0 <= peer < num_slots for peer in named),
         "lengths": max(len(digest.waited_for), len(digest.closed_by), len(digest.waits_for)) <= MAX_SHARES
+        and len(digest.history) <= MAX_HISTORY
         and len(digest.further) <= MAX_FURTHER
         and all(len(name) <= MAX_FURTHER for name in digest.further),
         "links": len(digest.links) <= MAX_LINKS and all(link.is_valid(num_slots) for link in digest.links),

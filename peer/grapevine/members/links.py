@@ -25,6 +25,8 @@ class LinkStatus(NamedTuple):
     route: str
     forwarder: str = ""
     round_trip_seconds: float = math.nan
+    exchanges_per_second: float = math.nan
+    staleness_rounds: float = math.nan
 
     @property
     def answers(self) -> bool:
@@ -32,14 +34,16 @@ class LinkStatus(NamedTuple):
 
     def is_valid(self, num_slots: int) -> bool:
         has_label = len(self.forwarder) <= MAX_FORWARDER and self.forwarder.isprintable()
-        has_time = not self.answers or 0 <= self.round_trip_seconds < math.inf
-        return 0 <= self.peer < num_slots and self.route in ROUTES and has_label and has_time
+        numbers = self.round_trip_seconds, self.exchanges_per_second, self.staleness_rounds
+        has_numbers = all(math.isnan(number) or 0 <= number < math.inf for number in numbers)
+        return 0 <= self.peer < num_slots and self.route in ROUTES and has_label and has_numbers
 
 
 def by_pair(reports: Mapping[int, Iterable[LinkStatus]]) -> dict[Pair, LinkStatus]:
     """Return one status for each link, given the links of each peer. If the two ends disagree, the worse route counts."""
     ends = [((min(i, link.peer), max(i, link.peer)), link) for i, links in reports.items() for link in links]
     pairs: dict[Pair, LinkStatus] = {}
+    ends.sort(key=lambda end: math.isnan(end[1].staleness_rounds))  # in a ring all-reduce, only one end receives
     for pair, link in sorted(ends, key=lambda end: (end[0], ROUTES.index(end[1].route), not end[1].answers)):
         pairs.setdefault(pair, link)
     return pairs

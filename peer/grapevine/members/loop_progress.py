@@ -50,3 +50,7 @@ class LoopProgress(NamedTuple):
     def is_valid(self) -> bool:
         numbers = (*self.rates, *(each for each in self if not isinstance(each, tuple)))
         return len(self.rates) <= MAX_RATES and all(0 <= number <= MAX_COUNT for number in numbers)
+
+
+#: The progress of a peer that runs no gossip script.
+NO_LOOP: Final = LoopProgress()

@@ -1,25 +1,26 @@
 """Cluster membership: each peer publishes a versioned record about itself, which is gossiped to all others.
 
-A run has a fixed number of slots. The process that has a slot is its member. Only this process changes its record; peers forward it. Of two
+A run has a slot for each peer id. The process that has a slot is its member. Only this process changes its record; peers forward it. Of two
 records, the one with the greater (incarnation, version) is the newer one. A new process that takes a slot uses a greater incarnation than
 the process before, and it increases the version with each change.
 
 A record contains the neighbours to which its member has no link. From the records, each peer computes which members it can reach. A member
 that it can't reach is lost. So no peer declares another one lost, and there are no false reports to correct.
 
-`Coordination` sends urgent changes at once. All others wait for the next periodic message, which also repeats undelivered records.
+Urgent changes reach all peers. Other changes are heartbeats, which may reach only the neighbours (members/dissemination.py).
 """
 
 from __future__ import annotations
 
 import enum
+import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import NO_LOOP, LoopProgress
 
 #: The maximum number of peers' records in one message.
 MAX_IN_MESSAGE: Final = 32
@@ -39,10 +40,15 @@ MAX_EPOCH_STEP: Final = 1 << 18
 #: Seconds for which a lost member keeps its slot. After that, a new peer can take the slot.
 SLOT_KEPT_SECONDS: Final = 30.0
 MAX_ADDRESS: Final = 255
+#: A table has this many checksums. Each covers the slots with the same remainder.
+NUM_CHECKSUMS: Final = 32
 
 _urgent_fields = attrgetter(
     *("proposal", "state", "broken_links", "address", "checkpoints", "start_clock", "loop.frozen", "loop.has_finished"),
     *(
+        "extra_links",
+        "is_copying",
+        "stalled_edges",
         "loop.speed",
         "loop.is_skipping",
         "loop.num_ended",
@@ -51,6 +57,7 @@ _urgent_fields = attrgetter(
         "loop.measured",
         "loop.stride",
         "loop.num_left",
+        "watch",
     ),
 )
 
@@ -89,10 +96,15 @@ class Proposal(NamedTuple):
 
 
 class Closed(NamedTuple):
-    """The CLOSED message: this peer has finished its batch of this round, or has closed the round."""
+    """The CLOSED message: this peer has finished its batch of this round, or has closed the round.
+
+    Attributes:
+        seconds: How long the batch took; 0 if that is unknown, or the batch is unfinished.
+    """
 
     peer: int
     round: int
+    seconds: float = 0.0
 
 
 class Member(NamedTuple):
@@ -109,11 +121,18 @@ class Member(NamedTuple):
     address: str = ""
     round: int = 0
     broken_links: tuple[int, ...] = ()
+    extra_links: tuple[int, ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
     start_clock: int = 0
     proposal: Proposal = Proposal()
     machine: str = ""
-    loop: LoopProgress = LoopProgress()
+    loop: LoopProgress = NO_LOOP
+    revision: int = 0
+    watch: int = 0
+    checksums: tuple[int, ...] = ()
+    is_copying: bool = False
+    is_complete: bool = False
+    stalled_edges: tuple[int, ...] = ()
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -156,8 +175,10 @@ class NewRecord(NamedTuple):
         before, after = self
         if before is None or before.process != after.process or before.incarnation != after.incarnation:
             return True
+        if before.revision != after.revision:
+            return True
         if before.has_left and after.has_left:
-            return before.round != after.round
+            return before.round != after.round or before.watch != after.watch
         return _urgent_fields(before) != _urgent_fields(after)
 
 
@@ -173,10 +194,14 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "address": len(member.address) <= MAX_ADDRESS and member.address.isprintable(),
         "machine": len(member.machine) <= MAX_ADDRESS,
         "broken_links": len(links) <= MAX_BROKEN_LINKS and all(0 <= slot < num_slots for slot in links),
+        "extra_links": len(member.extra_links) <= MAX_BROKEN_LINKS
+        and all(0 <= slot < num_slots for slot in member.extra_links),
         "checkpoints": len(member.checkpoints) <= MAX_CHECKPOINTS
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
+        "stalled_edges": len(member.stalled_edges) <= MAX_BROKEN_LINKS,
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
-        "loop": member.loop.is_valid,
+        "loop": member.loop is NO_LOOP or member.loop.is_valid,
+        "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
     }
     return next((field for field, valid in checks.items() if not valid), invalid_field(member.digest, num_slots))
@@ -193,7 +218,9 @@ class Members:
     Attributes:
         neighbors: Returns the peers with a permanent link to a slot. They receive its record directly, so this peer does not forward it to
             them.
+        num_slots: Grows when a peer with a higher id joins.
         rival: A newer record for the slot of this process, which another process has written.
+        checksums: Two tables with equal checksums contain the same urgent changes.
     """
 
     def __init__(self, slot: int, num_slots: int, *, process: int = 0, all_train: bool = False) -> None:
@@ -204,6 +231,8 @@ class Members:
         self.rival: Member | None = None
         own = Member(slot, process=process, state=State.TRAINING if all_train else State.STARTING)
         self.held: dict[int, Held] = {slot: Held(own, 0.0)}
+        self.checksums = [0] * NUM_CHECKSUMS
+        self._hashes: dict[int, int] = {}
         self._unsent: dict[int, dict[int, None]] = {}  # link -> slots, in the order of their changes
 
     @property
@@ -220,6 +249,8 @@ class Members:
         """Replace the record of this peer by a new one, which gets the next version. Return the change."""
         before = self.own
         after = member._replace(version=before.version + 1)
+        if NewRecord(before, after).is_urgent:
+            after = after._replace(revision=after.version)
         self._store(after, now, sender=self.slot)
         return NewRecord(before, after)
 
@@ -258,7 +289,12 @@ class Members:
 
     def _store(self, member: Member, now: float, sender: int) -> None:
         slot = member.slot
+        self.num_slots = max(self.num_slots, slot + 1)
         self.held[slot] = Held(member, now - member.age_seconds)
+        key = f"{slot} {member.incarnation} {member.process} {member.revision}".encode()
+        hashed = int.from_bytes(hashlib.blake2s(key, digest_size=4).digest())
+        self.checksums[slot % NUM_CHECKSUMS] ^= self._hashes.get(slot, 0) ^ hashed
+        self._hashes[slot] = hashed
         up_to_date = {sender, slot}
         if slot != self.slot and member.state >= State.TRAINING:  # before that, it may not have all its links
             silent = {link.peer for link in member.digest.links if not link.answers}
@@ -277,21 +313,32 @@ class Members:
 
     # sending
 
-    def link_up(self, peer: int) -> None:
+    def link_up(self, peer: int, *, only_own: bool = False) -> None:
         """Mark all records as unsent for a new link. This includes that of the neighbour's own slot, as its process may be a new one."""
-        slots = (self.slot, *self.held)
+        slots = (self.slot,) if only_own else (self.slot, *self.held)
         self._unsent[peer] = dict.fromkeys(slot for slot in slots if self.held[slot].member.version)
 
     def link_down(self, peer: int) -> None:
         self._unsent.pop(peer, None)
 
-    def unsent(self, peer: int, now: float, only: Collection[int] | None = None) -> list[Member]:
+    def compare(self, peer: int, checksums: Sequence[int]) -> list[int]:
+        """Mark the records as unsent that a neighbour may lack according to its checksums. Return their slots."""
+        differing = {i for i, own in enumerate(self.checksums) if own != checksums[i]}
+        slots = [slot for slot in self._hashes if slot % NUM_CHECKSUMS in differing] if differing else []
+        self._unsent[peer].update(dict.fromkeys(slots))
+        return slots
+
+    def unsent_slots(self, peer: int) -> Collection[int]:
+        return self._unsent.get(peer, ())
+
+    def unsent(self, peer: int, now: float, only: Iterable[int] | None = None) -> list[Member]:
         """Return the records for the next message to a neighbour, the oldest change first.
 
         Args:
-            only: The permitted slots. None: all.
+            only: The permitted slots, in the order in which to send them. None: all.
         """
-        slots = (slot for slot in self._unsent.get(peer, ()) if only is None or slot in only)
+        unsent = self.unsent_slots(peer)
+        slots = unsent if only is None else (slot for slot in only if slot in unsent)
         return [self._as_of(slot, now) for slot in islice(slots, MAX_IN_MESSAGE)]
 
     def sent(self, peer: int, members: Iterable[Member]) -> None:
@@ -303,7 +350,7 @@ class Members:
 
     def _as_of(self, slot: int, now: float) -> Member:
         member, published_at = self.held[slot]
-        return member._replace(age_seconds=min(max(now - published_at, 0.0), MAX_AGE_SECONDS))
+        return member._replace(age_seconds=min(max(now - published_at, 0.0), MAX_AGE_SECONDS), checksums=())
 
     # membership and reachability
 

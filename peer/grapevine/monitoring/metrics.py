@@ -23,6 +23,7 @@ from grapevine.members.links import ROUTES, LinkStatus
 from grapevine.members.records import State
 from grapevine.members.script_status import BOTTLENECKS, STATES, TIME_PARTS, ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
+from grapevine.monitoring.report.edge_rates import MAX_LABELS, OTHER, EdgeRates
 from grapevine.monitoring.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.options.config import Config
@@ -63,6 +64,7 @@ class MeteredPeer:
     deadline: Callable[[int], float]
     transport: Transport
     link: Callable[[int], LinkStatus]
+    edge_rates: EdgeRates
     fates: Mapping[str, int]
     evaluation: Evaluation | None
     figures: type[PeerSummary] = PeerSummary
@@ -138,6 +140,7 @@ def _chosen(state: str, among: Iterable[str]) -> dict[str, float]:
 _ROUND_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 100.0)
 _LAG_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 _NEIGHBOR: Final = {"neighbor": "id of a neighbour"}
+_EDGE: Final = {"neighbor": f"id of a neighbour, or {OTHER} for all after the first {MAX_LABELS}"}
 _SITE: Final = {"site": "id of the peer of that site"}
 CLOSED_KINDS: Final = ("new", "known", "stale", "future", "own")
 DROPS: Final = (
@@ -182,7 +185,7 @@ def _waited(peer: MeteredPeer) -> Values:
 
 
 def _peers(peer: MeteredPeer) -> Values:
-    numbers = Counter(map(peer.coordination.status, range(peer.config.peers)))
+    numbers = Counter(map(peer.coordination.status, range(peer.coordination.members.num_slots)))
     if peer.is_elastic:
         del numbers[Status.ABSENT]
     return {status: numbers[status] for status in Status}
@@ -516,8 +519,21 @@ SECTIONS["Neighbours and membership"] = [
         is_summary=True,
     ),
     Metric(
+        "grapevine_neighbor_exchanges_total",
+        "Rounds in which this peer used a vector of a neighbour. Its rate is the exchange rate of the edge",
+        _EDGE,
+        read=lambda peer: {label: count for label, (_, count) in peer.edge_rates.totals(peer.neighbors).items()},
+    ),
+    Metric(
+        "grapevine_neighbor_staleness_rounds",
+        "Staleness of each completed exchange with a neighbour: the number of rounds from its start to its use. 0 means on time",
+        _EDGE,
+        read=lambda peer: peer.edge_rates.totals(peer.neighbors),
+        is_summary=True,
+    ),
+    Metric(
         "grapevine_neighbor_deadline_seconds",
-        "Exchange timeout: seconds after a round closes until this peer drops the exchange with a slow neighbour",
+        "Exchange timeout: seconds after a round closes until this peer drops the exchange with a silent neighbour",
         _NEIGHBOR,
         read=lambda peer: {j: peer.deadline(j) for j in peer.neighbors},
     ),

@@ -54,6 +54,7 @@ class _Exchange:
     """The span of an exchange with a neighbour. `ended` is its end time in ns, or None while it is in progress."""
 
     span: trace.Span
+    round: int
     outcome: asyncio.Future[Outcome]
     ended: int | None = None
 
@@ -103,7 +104,7 @@ class PeerSpans:
         self._round_contexts[round] = self._round_context
         self._round_contexts.pop(round - KEPT_ROUNDS, None)
         for edge, exchange in list(self._exchanges.items()):
-            if edge[1].round < round - 1:
+            if exchange.round < round - 1 and exchange.outcome.done():
                 self._end(edge, exchange)
         self._early = {edge: remote for edge, remote in self._early.items() if edge[1].round >= round}
 
@@ -163,7 +164,7 @@ class PeerSpans:
             self._round_context,
             attributes={
                 "grapevine.neighbor": peer,
-                "grapevine.round": key.round,
+                "grapevine.round": handle.round,
                 "grapevine.phase": key.phase,
                 "grapevine.send_bytes": 0 if sent is None else sent.nbytes,
                 "grapevine.receive_bytes": num_received * effect.dtype.itemsize,
@@ -171,7 +172,9 @@ class PeerSpans:
             start_time=self.now(),
         )
         edge = (peer, key)
-        self._exchanges[edge] = _Exchange(span, handle.outcome)
+        if (earlier := self._exchanges.get(edge)) is not None:  # a new link numbers its carried exchanges anew
+            self._end(edge, earlier)
+        self._exchanges[edge] = _Exchange(span, handle.round, handle.outcome)
         if (remote := self._early.pop(edge, None)) is not None:
             span.add_link(remote, {"grapevine.peer": peer})
         handle.outcome.add_done_callback(partial(self._on_outcome, edge))

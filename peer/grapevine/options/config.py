@@ -140,7 +140,7 @@ class Config(BaseModel):
     round_timeout: float = Field(
         300.0,
         gt=0,
-        description="Maximum duration of a round in seconds, with any --closing. Raise it for slow links",
+        description="Maximum seconds until a round closes, with any --closing, and for a transfer without progress",
     )
     in_flight: Literal["carry", "redo", "drain"] = Field(
         "carry",

@@ -15,6 +15,8 @@ from grapevine.options.request import COMPRESS_RATIO
 
 #: The default of --chunks.
 CHUNKS: Final = 8
+#: The default of --max-staleness.
+MAX_STALENESS: Final = 256
 
 
 class RunOptions(Protocol):
@@ -108,6 +110,19 @@ class MixingOptions(LocalStepsOptions):
         description="How far a round moves the model towards those of the neighbours, from 0 to 1. If it is too large, training "
         "diverges. Needs --wire-dtype int8 or top-k:R, except with noloco (default: 1 for int8 and noloco, R for top-k:R) [alike]",
     )
+    max_staleness: int = Field(
+        default=MAX_STALENESS,
+        ge=0,
+        description="Number of rounds for which a peer trains on during an unfinished exchange of models, before it waits for it. "
+        "0: each round waits for its exchanges, as with --closing barrier [alike]",
+    )
+
+    def conflict(self, config: RunOptions) -> str | None:
+        if config.closing == "barrier" and self.max_staleness not in (0, MAX_STALENESS):
+            return (
+                "--max-staleness: with --closing barrier, each round waits for its exchanges; leave one of the two out"
+            )
+        return super().conflict(config)
 
 
 class RandomGraphs(Options):

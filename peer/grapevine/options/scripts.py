@@ -49,7 +49,7 @@ OF_ALL: Final = (
 #: The options of `Config` that a script has only with gossip, which is every algorithm but shared-batch.
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
-    *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step"),
+    *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step", "max_staleness"),
     *("outer_lr", "outer_momentum", "head"),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
@@ -247,7 +247,7 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     implied: dict[str, Any]
     if "algorithm" in given:
         implied = {"algorithm": given["algorithm"]}
-    elif has_own_data and not given.keys() & {"topology", "random_graph_every", "consensus_step"}:
+    elif has_own_data and not given.keys() & {"topology", "random_graph_every", "consensus_step", "max_staleness"}:
         implied = {"algorithm": "ring-all-reduce"}  # it is closest to one machine on non-IID data
     elif "topology" in given or default_algorithm(without_steps) != SHARED_BATCH:
         implied = {"algorithm": "dpsgd"}

@@ -10,12 +10,14 @@ end that is still in the future.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
 from torch import Tensor
 
 from grapevine.protocols.gossip.effects import Exchange
+from grapevine.protocols.gossip.exchanges import PeerExchange
+from grapevine.sim.carried import SimCarriedExchange
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
 
@@ -35,7 +37,7 @@ class Endpoint(Protocol):
     has_stopped: bool
     bytes_sent: int
 
-    def exchange_changed(self, exchange: SimExchange) -> None: ...
+    def exchange_changed(self, exchange: PeerExchange) -> None: ...
 
     def vector_arrives(self, sender: int, round: int, num_bytes: int) -> None: ...
 
@@ -64,10 +66,12 @@ class SimExchange:
 
     __slots__ = (
         *("_latest", "_carrier", "atomic", "buffer", "ended_at"),
-        *("key", "lost", "missing", "peer", "round", "vector"),
+        *("key", "lost", "missing", "peer", "round", "vector", "weights"),
     )
 
-    def __init__(self, carrier: SimCarrier, peer: int, key: Key, missing: int, buffer: Tensor | None) -> None:
+    def __init__(
+        self, carrier: SimCarrier, peer: int, key: Key, missing: int, buffer: Tensor | None, weight: float = 0.0
+    ) -> None:
         self.peer = peer
         self.key = key
         self.round = key[0]
@@ -77,8 +81,13 @@ class SimExchange:
         self.vector: Tensor | None = None
         self.lost = ""
         self.ended_at = math.inf
+        self.weights = weight, 0.0
         self._carrier = carrier
         self._latest = 0.0  # when the latest part arrives
+
+    @property
+    def progress_at(self) -> float:
+        return self._carrier.progress_at(self.peer, self.key)
 
     def add(self, part: int, when: float) -> None:
         """Record that a part of the exchange arrives at this time."""
@@ -124,17 +133,20 @@ class SimCarrier:
         self._linked = simulation.linked_peers(owner.peer)
         self._newest: dict[int, SimExchange] = {}  # the newest exchange with each neighbour
         self._early: dict[tuple[int, Key], Tensor] = {}  # vectors that have arrived before their exchange was opened
+        self._sending: dict[int, tuple[Key, float]] = {}  # the newest vector for each neighbour, and when it arrives
+        self._carried: dict[int, SimCarriedExchange] = {}  # the newest carried exchange with each neighbour
+        self._offers: dict[int, SimCarriedExchange] = {}  # the neighbours' ends that wait for this peer
         self._oldest_round = 0  # the exchanges of earlier rounds are over
         self._kept: tuple[Tensor, Tensor] | None = None  # a vector of the current exchanges, and its copy
 
     # `Carrier`
 
-    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> list[SimExchange]:
+    def open_exchanges(self, round: int, effect: Exchange, peers: Mapping[int, float]) -> list[SimExchange]:
         key, missing = (round, effect.phase), VECTOR | VOTE if effect.atomic else VECTOR
         self._kept = None
         exchanges, buffers = [], effect.buffers or {}
         for peer in peers:
-            exchange = self._newest[peer] = SimExchange(self, peer, key, missing, buffers.get(peer))
+            exchange = self._newest[peer] = SimExchange(self, peer, key, missing, buffers.get(peer), peers[peer])
             exchanges.append(exchange)
             if peer not in self._linked:
                 exchange.fail("link_down")
@@ -149,6 +161,27 @@ class SimCarrier:
                 self._accept_early(exchange)
         return exchanges
 
+    def open_carried(self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float) -> SimCarriedExchange:
+        own, remote, self._kept = self._owner.peer, self._peers[peer].carrier, None
+        latency = self._network.latency(own, peer)
+        end = SimCarriedExchange(
+            peer, round, vector, (weight, 0.0), self.events, latency, self._copy_of, self.on_change
+        )
+        self._carried[peer] = end
+        if peer not in self._linked:
+            end.fail("link_down")
+            return end
+        num_bytes, end.arrives_at = self._transmit(peer, vector)
+        self.events.call_at(end.arrives_at, remote._receive_carried, own, end, num_bytes)
+        if (offer := self._offers.pop(peer, None)) is not None and offer.is_open:
+            end.pair(offer)
+        else:
+            remote._offers[own] = end
+        return end
+
+    def offers(self) -> dict[int, int]:
+        return {peer: offer.round for peer, offer in self._offers.items() if offer.is_open}
+
     def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> SimExchange:
         missing = VECTOR | REPLY | VOTE if atomic else VECTOR | REPLY
         request = self._newest[peer] = SimExchange(self, peer, (round, 0), missing, None)
@@ -159,6 +192,15 @@ class SimCarrier:
 
     def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
         """Do nothing, because a simulated peer has no log."""
+
+    def progress_at(self, peer: int, key: Key) -> float:
+        """Return when the vectors of an exchange were last in transit. Minus infinity if the neighbour is silent."""
+        now, sending = (
+            self.events.now,
+            (self._sending.get(peer), self._peers[peer].carrier._sending.get(self._owner.peer)),
+        )
+        own, remote = (each[1] if each and each[0] == key and each[1] < math.inf else -math.inf for each in sending)
+        return now if own >= now else min(remote, now)
 
     # events of this peer
 
@@ -174,18 +216,32 @@ class SimCarrier:
             del self._early[peer, key]
             self.refuse(peer, key, reason)
 
+    def refuse_offers(self) -> None:
+        """Refuse the carried exchanges that wait for this peer, because it leaves."""
+        while self._offers:
+            offer = self._offers.popitem()[1]
+            self.events.call_at(self.events.now + offer.latency, offer.fail, "left")
+
     def link_down(self, peer: int) -> None:
         self._early = {edge: vector for edge, vector in self._early.items() if edge[0] != peer}
         if (exchange := self._newest.pop(peer, None)) is not None:
             exchange.fail("link_down")
+        self._offers.pop(peer, None)
+        if (carried := self._carried.pop(peer, None)) is not None:
+            carried.fail("link_down")
 
     # messages
 
     def send(self, to: int, key: Key, vector: Tensor) -> None:
+        num_bytes, arrives_at = self._transmit(to, vector)
+        self._sending[to] = key, arrives_at
+        self.events.call_at(arrives_at, self._peers[to].carrier._receive, self._owner.peer, key, vector, num_bytes)
+
+    def _transmit(self, to: int, vector: Tensor) -> tuple[int, float]:
+        """Occupy the network with a vector. Return its size in bytes, and when it arrives."""
         owner, num_bytes = self._owner, self._simulation.vector_bytes(vector, self.num_members)
         owner.bytes_sent += num_bytes
-        arrives_at = self._network.vector_arrival(owner.peer, to, num_bytes, self.events.now)
-        self.events.call_at(arrives_at, self._peers[to].carrier._receive, owner.peer, key, vector, num_bytes)
+        return num_bytes, self._network.vector_arrival(owner.peer, to, num_bytes, self.events.now)
 
     def refuse(self, to: int, key: Key, reason: str) -> None:
         """Send a neighbour the message that this peer does not complete an exchange."""
@@ -207,6 +263,15 @@ class SimCarrier:
             self._early[sender, key] = vector
         else:
             self.refuse(sender, key, "stale")
+
+    def _receive_carried(self, sender: int, remote_end: SimCarriedExchange, num_bytes: int) -> None:
+        if sender not in self._linked:
+            return
+        if self._owner.has_stopped:
+            self.events.call_at(self.events.now + remote_end.latency, remote_end.fail, "left")
+            return
+        self._owner.vector_arrives(sender, remote_end.round, num_bytes)
+        remote_end.deliver()
 
     def _receive_refusal(self, sender: int, key: Key, reason: str) -> None:
         exchange = self._newest.get(sender)
@@ -232,6 +297,7 @@ class SimCarrier:
             return
         # The algorithm may change a request, so a request gets its own copy.
         exchange.vector = vector.clone() if exchange.missing & REPLY else sender._copy_of(vector)
+        exchange.weights = exchange.weights[0], other_end.weights[0]
         other_end.add(VOTE, now + self._network.latency(own, exchange.peer))
         exchange.add(VECTOR, now)
 

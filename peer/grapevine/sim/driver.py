@@ -14,11 +14,14 @@ from grapevine.protocols.gossip.broadcast import BroadcastFrame, BroadcastLinks,
 from grapevine.protocols.gossip.closing import ClosingPolicy
 from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
 from grapevine.protocols.gossip.effects import AllReduceGradient, ComputeShard, Inbox, Publish
+from grapevine.protocols.gossip.exchanges import PeerExchange
+from grapevine.protocols.gossip.healer import BATCH_SECONDS
 from grapevine.protocols.gossip.host import (
     Action,
     Advance,
     CatchUp,
     CloseBatch,
+    CopyVector,
     FinishChunk,
     OpenBatch,
     RoundInterpreter,
@@ -27,9 +30,10 @@ from grapevine.protocols.gossip.host import (
     WaitForChange,
     WaitForExchanges,
 )
+from grapevine.protocols.gossip.partitions import StalledEdges
 from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.round import RoundReport, advance
-from grapevine.sim.carrier import Fabric, SimCarrier, SimExchange
+from grapevine.sim.carrier import Fabric, SimCarrier
 from grapevine.sim.device import Device
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.optimizer import MasterOptimizer
@@ -39,7 +43,9 @@ from grapevine_topology import Schedule
 class Environment(Fabric, Protocol):
     """The part of a `Simulation` that its peers use."""
 
-    schedule: Schedule
+    def schedule_of(self, peer: int) -> Schedule: ...
+
+    def connect(self, peer: int) -> None: ...
 
     @property
     def peers(self) -> Sequence[SimPeer]: ...
@@ -99,9 +105,10 @@ class SimPeer:
         self.sharing: Sharing | None = None
         self.totals = Totals(device.accumulator.quota_chunks)
         self.bytes_sent = self.bytes_received = 0
+        self.schedule = simulation.schedule_of(peer)
         self.coordination = Coordination(
             peer,
-            simulation.schedule,
+            self.schedule,
             closing,
             self,
             payload_means_closed=algorithm.sends_after_close,
@@ -110,9 +117,10 @@ class SimPeer:
             all_train=True,
         )
         self.carrier = SimCarrier(self, simulation)
-        self.host = RoundInterpreter(algorithm, simulation.schedule, self.coordination, self, self.carrier, settings)
+        self.host = RoundInterpreter(algorithm, self.schedule, self.coordination, self, self.carrier, settings)
         if self.host.views is not None:
             self.host.views.assume_all()
+        self.stalled = StalledEdges(self.peer, self.host)
         self._simulation = simulation
         self._events = simulation.event_queue
         self._linked = simulation.linked_peers(peer)
@@ -121,7 +129,9 @@ class SimPeer:
         self._wait: WaitForChange | WaitForExchanges | None = None  # the action that an event can end
         self._timers: list[float] = []  # the times of the scheduled calls of `_on_timer`, the earliest one last
         self._exchanges_end_at = 0.0  # the latest end of an exchange
-        self._next_view_at = math.inf
+        self._next_view_at = self._next_healing_at = math.inf
+        if self.coordination.healer is not None:
+            self.coordination.on_view_change = self._heal_soon
         self._broadcast: BroadcastLinks | None = None
         if algorithm.broadcast is not None:
             self._broadcast = BroadcastLinks(
@@ -187,6 +197,8 @@ class SimPeer:
         elif isinstance(action, FinishChunk):
             ends_at = self.device.hold(now)
             self._events.call_at(ends_at, self.resume_round, ends_at > now)
+        elif isinstance(action, CopyVector):
+            return action.target.copy_(action.source)
         elif isinstance(action, Publish):
             assert self._broadcast is not None
             self._broadcast.publish(action.message)
@@ -206,8 +218,9 @@ class SimPeer:
         self.coordination.announce(State.DRAINING, self._events.now)
         self.stop()
         if not self.algorithm.has_parameter_server:  # whose exit ends the whole run
-            self.host.exchanger.cancel_all()
+            self.host.cancel_exchanges()
             self.carrier.refuse_early(math.inf, "left")
+            self.carrier.refuse_offers()
 
     def stop(self) -> None:
         """Stop this peer without a message, as after a crash."""
@@ -262,7 +275,7 @@ class SimPeer:
         elif self._wait is not None:
             self.resume_round(False)
 
-    def exchange_changed(self, exchange: SimExchange) -> None:
+    def exchange_changed(self, exchange: PeerExchange) -> None:
         """Handle an exchange whose vector has arrived, or that has ended."""
         exchanger, now = self.host.exchanger, self._events.now
         if self._exchanges_end_at < exchange.ended_at < math.inf:
@@ -283,6 +296,26 @@ class SimPeer:
             return True
         self._events.call_at(max(self._exchanges_end_at, now), self.resume_round, True)
         return None
+
+    # the graph
+
+    def _heal_soon(self) -> None:
+        if not self.coordination.is_undisturbed:
+            self._heal_at(self._events.now + BATCH_SECONDS)
+
+    def _heal_at(self, when: float) -> None:
+        if when < self._next_healing_at:
+            self._next_healing_at = when
+            self._events.call_at(when, self._heal, when)
+
+    def _heal(self, when: float) -> None:
+        if when == self._next_healing_at and not self.has_stopped and self.coordination.healer is not None:
+            has_changed = self.coordination.heal(when)
+            self._next_healing_at = math.inf
+            self._heal_at(self.coordination.healer.due_at)
+            self._simulation.connect(self.peer)
+            if has_changed:
+                self._members_changed()
 
     # the members of a ring
 
@@ -360,8 +393,8 @@ class SimPeer:
 
     # control messages and links
 
-    def send_closed(self, peer: int, closed: Closed) -> bool:
-        return self._deliver(peer, self._simulation.peers[peer].receive_closed, closed)
+    def send_closed(self, peer: int, *closed: Closed) -> bool:
+        return all(self._deliver(peer, self._simulation.peers[peer].receive_closed, each) for each in closed)
 
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
         return self._deliver(peer, self._simulation.peers[peer].receive_members, members)

@@ -16,7 +16,9 @@ import torch
 from torch import Tensor
 
 from grapevine.assembly.algorithm_class import algorithm_class
+from grapevine.assembly.elasticity import can_heal
 from grapevine.assembly.parts import (
+    has_replicas,
     make_accumulator,
     make_algorithm,
     make_model,
@@ -47,11 +49,14 @@ from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
 from grapevine.sim.prefetching import Prefetcher, start_prefetcher
 from grapevine.sim.shared_steps import PartDevice, PendingAllReduce, SharedSteps
+from grapevine.sim.splits import find_split
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.task import load_task
+from grapevine_topology import Schedule
+from grapevine_topology.healing import HealingSchedule
 
 CHUNK_SECONDS: Final = 0.01
 """How long a chunk takes on a device of normal speed, if neither the options nor the scenario say it."""
@@ -109,6 +114,7 @@ class Simulation:
         self.event_queue = EventQueue()
         self.scenario = make_scenario(config)
         self.schedule = make_schedule(config)
+        self._heals = can_heal(config, self.schedule)
         self.network = NetworkModel(
             self.scenario.network or Network(), config.peers, self.scenario.partition, config.seed
         )
@@ -119,6 +125,7 @@ class Simulation:
         self.evaluator: Evaluator | None = None
         self.rounds = 0
         self._progress = progress
+        self._checks_split = has_replicas(config)
         self._max_rounds = [max_rounds(config, peer) for peer in range(config.peers)]
         self._redraws_graph = config.method.redraws_graph
         self._linked: list[set[int]] = [set() for _ in range(config.peers)]
@@ -181,6 +188,13 @@ class Simulation:
 
     # for the peers
 
+    def schedule_of(self, peer: int) -> Schedule:
+        return HealingSchedule(self.schedule, peer) if self._heals else self.schedule
+
+    def connect(self, peer: int) -> None:
+        """Open the links that this peer needs now."""
+        self._link_up(peer, self.peers[peer].round)
+
     def linked_peers(self, peer: int) -> set[int]:
         """Return the peers that are connected with this peer. The set is updated when connections break or return."""
         return self._linked[peer]
@@ -202,6 +216,7 @@ class Simulation:
 
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool:
         """Handle the report of a round that this peer has finished. Return whether the peer must begin another round."""
+        peer.stalled.add(report, self._linked[peer.peer].__contains__)
         if peer.round > self.rounds:
             self.rounds = peer.round
         most, samples = self._max_rounds[peer.peer], peer.algorithm.state.samples_clock
@@ -212,6 +227,7 @@ class Simulation:
             if peer.sharing is not None:
                 self.training_ended(peer)
             else:
+                self._check_split()
                 peer.leave()
                 self._count_stopped_peer()
             return False
@@ -269,6 +285,7 @@ class Simulation:
         finally:
             if self._prefetcher is not None:
                 self._prefetcher.close()
+        self._check_split()
         for peer in self.peers:
             if not peer.has_stopped:
                 peer.stop()
@@ -278,6 +295,19 @@ class Simulation:
             self._fail(Fatal(ExitCode.LOST, "all peers have crashed"))
         elif self.evaluator is not None and (not self.curve or self.curve[-1].seconds < event_queue.now):
             self._evaluate()
+
+    def _check_split(self) -> None:
+        """Note a failure if the peers have no common model. Only the first call counts, because finished peers leave the graph."""
+
+        def usable(i: int) -> Iterable[int]:
+            if not (self._heals or self._redraws_graph):
+                return self._linked[i]
+            return (j for j in peers if not self._num_cuts[min(i, j), max(i, j)])
+
+        if self._checks_split and self.failure is None and (peers := {i: self.peers[i] for i in self.alive()}):
+            self._checks_split = False
+            if split := find_split(peers, usable, self.event_queue.now):
+                self.failure = Fatal(ExitCode.INCOMPLETE, split.sentence)
 
     def _observe(self) -> None:
         """Evaluate the mean of all models. End the run if the target loss is reached, otherwise schedule the next evaluation. The observer
@@ -349,7 +379,7 @@ class Simulation:
     # links, crashes, cuts
 
     def _link_up(self, i: int, round: int) -> None:
-        for j in self.schedule.links(round, i):
+        for j in self.peers[i].schedule.links(round, i):
             if j in self._linked[i] or {i, j} & self.crashed or self._num_cuts[min(i, j), max(i, j)]:
                 continue
             self._linked[i].add(j)

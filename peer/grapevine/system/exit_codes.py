@@ -15,7 +15,7 @@ class ExitCode(enum.IntEnum):
     REFUSED = 6  # other peers refused the connection, because they have another run, model or options
     NONFINITE = 7  # too many chunks in a row had NaN or infinite gradients
     TASK = 8  # the code of the user's task failed
-    INCOMPLETE = 9  # a script has ended, or was stopped, without the result of the training
+    INCOMPLETE = 9  # a script has ended without the result of the training, or the peers have no common model
     INTERRUPTED = 130  # Ctrl-C ended the command immediately
 
 

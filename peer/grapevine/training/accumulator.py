@@ -164,6 +164,8 @@ class Accumulator:
             contributes.
         replaces_failed: Whether other samples replace those with NaN or infinite gradients. This is impossible if several peers share a
             batch.
+        single_buffer: Whether to save the second buffer. The result of `close` is then valid only until the next `open`. The gradient of a
+            chunk that finishes between two rounds must stay unchanged until then.
     """
 
     def __init__(
@@ -175,6 +177,7 @@ class Accumulator:
         *,
         never_stale: bool = False,
         replaces_failed: bool = True,
+        single_buffer: bool = False,
     ) -> None:
         if quota_chunks < 1:
             raise ValueError(f"quota_chunks is {quota_chunks}, but a round needs at least 1 chunk.")
@@ -186,7 +189,9 @@ class Accumulator:
         self._dim = dim
         self._local = local
         self._nothing = torch.zeros(0)
-        self._front, self._back = torch.zeros(2, dim)
+        self._front = torch.empty(dim)
+        self._back = self._front if single_buffer else torch.empty(dim)
+        self._carried: Tensor | None = None  # a finished gradient that waits for the single buffer
         self._round = -1
         self.is_open = False
         self._pending = _Pending()
@@ -280,6 +285,9 @@ class Accumulator:
         if self.is_open or round < self._round:
             raise RuntimeError(f"round {round} cannot open: round {self._round} is open or closed already.")
         self._round, self.is_open = round, True
+        if self._carried is not None:
+            self._front.copy_(self._carried)
+            self._carried = None
         if self._local is not None:
             assert params is not None, "local steps begin at the round's parameters"
             self._local.open(params, samples_clock)
@@ -331,6 +339,8 @@ class Accumulator:
         if self._dim:  # A simulation without a model would spend half of its time in these calls of torch.
             if pending.batch_chunks:
                 self._front.add_(chunk.gradient)
+            elif self._front is self._back and not self.is_open:
+                self._carried = chunk.gradient
             else:
                 self._front.copy_(chunk.gradient)
         pending.batch_chunks += len(read_rounds)
@@ -355,7 +365,10 @@ class Accumulator:
         return Verdict.REDO
 
     def close(self, round: int, reason: str) -> Accumulated:
-        """Return the sum of the gradients of the round, or of its local steps. The vector [d] stays unchanged until the next close."""
+        """Return the sum of the gradients of the round, or of its local steps.
+
+        The vector [d] stays unchanged until the next `close`, or with `single_buffer` until the next `open`.
+        """
         if not self.is_open or round != self._round:
             raise RuntimeError(f"round {round} cannot close: it is not open.")
         if self._running is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from grapevine.members.records import Closed, Member
 from grapevine.transport import handshake
+from grapevine.transport.codec import FIRST_CARRIED
 from grapevine.transport.codec import ExchangeKey as ExchangeKey
 from grapevine.transport.control import Traffic as Traffic
 from grapevine.transport.exchange import ExchangeHandle as ExchangeHandle
@@ -31,6 +33,7 @@ from grapevine.transport.link import Link
 from grapevine.transport.link import Listener as Listener
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream, StreamClosed
 from grapevine.transport.records import to_wire
+from grapevine.transport.release import RELEASED as RELEASED
 from grapevine.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:
@@ -43,6 +46,9 @@ FAULT_SECONDS: Final = (1.0, 60.0)
 
 #: While a link is forwarded, the peers retry a direct connection at this interval.
 DIRECT_RETRY_SECONDS: Final = 30.0
+
+#: A generous estimate of the time to open a link: this many seconds, and this many round trips.
+OPEN_SECONDS, OPEN_ROUND_TRIPS = 0.5, 12
 
 #: When a link is replaced, the transport aborts up to this many of the latest unacknowledged sends.
 MAX_UNCONFIRMED: Final = 64
@@ -111,7 +117,7 @@ class Transport(ABC):
     # methods for the daemon
 
     def connect(self, addresses: Mapping[int, str]) -> None:
-        """Connect to these peers too, and connect again whenever a link breaks, until `stop`.
+        """Connect to these peers too, and connect again whenever a link breaks, until `keep_only` or `stop`.
 
         Args:
             addresses: Maps peer ids to addresses.
@@ -119,21 +125,52 @@ class Transport(ABC):
         if not hasattr(self, "_listener"):
             raise RuntimeError("connect before start")
         for peer, address in addresses.items():
+            if (link := self._links.get(peer)) is not None:
+                link.release.withdraw()
             known = self._addresses.get(peer, [])
             if peer == self.identity.peer or known[:1] == [address]:
                 continue
             self._addresses[peer] = [address, *known[:1]]
-            if peer in self._links and peer in self._connectors:
-                continue  # the new address is used when this link ends
+            if peer in self._connectors and (link is not None or not known):
+                continue  # the next attempt uses the new address
             if (old := self._connectors.pop(peer, None)) is not None:
                 old.cancel()
             self._connectors[peer] = self._spawn(self._keep_connected(peer), f"connect to peer {peer}")
+
+    def keep_only(self, peers: Collection[int]) -> None:
+        """Stop connecting to all other peers, and offer to close the links to them (release.py).
+
+        Call this regularly, because it skips links with an exchange in progress."""
+        self._addresses = {peer: known for peer, known in self._addresses.items() if peer in peers}
+        for peer, link in self._links.items():
+            if peer not in peers and link.is_idle:
+                link.release.offer()
+            else:
+                link.release.withdraw()
+
+    def uses_network(self, peer: int) -> bool:
+        """Return whether there is a link to a peer whose vectors cross a real or emulated network, and not only shared memory."""
+        return peer in self._links and (self._traffic[peer].data_plane != "local" or self._slow_network is not None)
+
+    def seconds_to_connect(self, peer: int) -> float:
+        """Estimate how long it would take to open the link to a peer again."""
+        if (link := self._links.get(peer)) is None:
+            return self._connect_seconds
+        timeouts = 4 if link.session.forwarder else 0 if link.session.is_from_lower else 1
+        traffic = self._traffic[peer]
+        round_trip = traffic.min_round_trip_seconds or traffic.round_trip_seconds
+        latency = self._connect_seconds if math.isnan(round_trip) else OPEN_ROUND_TRIPS * round_trip
+        return timeouts * self._connect_seconds + OPEN_SECONDS + latency
 
     def set_members(self, addresses: Mapping[int, str]) -> None:  # noqa: B027
         """Set the addresses of all known peers, including non-neighbours. Any of them can act as a forwarder."""
 
     def has_route(self, peer: int) -> bool:
         """Return whether a forwarder can reach this peer, so that a link to it is about to come up."""
+        return False
+
+    async def is_silent(self, address: str, peer: int) -> bool:
+        """Return whether the host of a lost peer neither accepts nor refuses a connection, as behind a network cut."""
         return False
 
     def num_unauthenticated(self) -> int:
@@ -143,8 +180,11 @@ class Transport(ABC):
     def linked(self) -> Collection[int]:
         return self._links.keys()
 
-    def send_closed(self, peer: int, closed: Closed) -> bool:
-        return self._offer(peer, wire.ControlMessage(closed=wire.Closed(peer=closed.peer, round=closed.round)))
+    def send_closed(self, peer: int, *closed: Closed) -> bool:
+        batch = [wire.Closed(peer=each.peer, round=each.round, seconds=each.seconds) for each in closed]
+        if len(batch) == 1:
+            return self._offer(peer, wire.ControlMessage(closed=batch[0]))
+        return self._offer(peer, wire.ControlMessage(closed_batch=wire.ClosedBatch(closed=batch)))
 
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
         return self._offer(peer, wire.ControlMessage(members=to_wire(members)), at_once=at_once)
@@ -174,6 +214,8 @@ class Transport(ABC):
         *,
         atomic: bool,
         on_received: Callable[[], None] | None = None,
+        weight: float = 0.0,
+        round: int | None = None,
     ) -> ExchangeHandle:
         """Open an exchange with a peer: send it the vector `send` [k], and at the same time write its vector into `receive` [k'].
 
@@ -187,13 +229,25 @@ class Transport(ABC):
             atomic: Whether either both peers succeed or both fail (exchange.py).
             on_received: For request-reply exchanges: called when the remote vector has arrived. The caller then supplies its own vector
                 with `ExchangeHandle.reply`.
+            weight: The mixing weight that this peer proposes in its vote.
+            round: The current round, if the key is from `carried_key`.
         """
-        exchange = ExchangeHandle(peer, key, send, receive, atomic=atomic, on_received=on_received)
+        exchange = ExchangeHandle(
+            peer, key, send, receive, atomic=atomic, on_received=on_received, weight=weight, round=round
+        )
         if (link := self._links.get(peer)) is None:
             exchange.fail(LossReason.LINK_DOWN)
         else:
             link.open(exchange)
         return exchange
+
+    def carried_key(self, peer: int) -> ExchangeKey:
+        """Return the key for the next exchange with a peer that may outlive its round."""
+        return self._links[peer].carried_key() if peer in self._links else ExchangeKey(FIRST_CARRIED, 0)
+
+    def offers(self) -> dict[int, int]:
+        """Return the peers that have already opened the exchange with `carried_key`, each with its round at that time."""
+        return {peer: round for peer, link in self._links.items() if (round := link.offered_round()) is not None}
 
     def abort_on_next_link(self, peer: int, key: ExchangeKey) -> None:
         """Abort this exchange if the link is replaced. Call this for a vector that is not confirmed, and that is never sent again.
@@ -278,7 +332,7 @@ class Transport(ABC):
             return None
         return Handshake(
             remote.peer,
-            self.identity.num_peers,
+            self.identity.max_peers,
             tag_out=hello.session,
             tag_in=token,
             process=remote.process,
@@ -289,7 +343,7 @@ class Transport(ABC):
         )
 
     def _report_refusal(self, peer: int | None, refusal: Refusal) -> None:
-        is_valid = peer is not None and peer < self.identity.num_peers
+        is_valid = peer is not None and peer < self.identity.max_peers
         self._listener.on_refused(peer if is_valid else None, refusal.field, refusal.sentence)
 
     async def _refuse(self, stream: MessageStream, peer: int | None, refusal: Refusal, *, is_client: bool) -> None:
@@ -377,12 +431,13 @@ class Transport(ABC):
                 times = 1 + (before.times if before is not None else 0)
                 seconds = min(FAULT_SECONDS[0] * 4.0 ** (times - 1), FAULT_SECONDS[1])
                 self._faults[link.peer] = _Fault(link.session.process, times, time.monotonic() + seconds)
-            self._listener.on_link_down(link.peer, link.down.result())
+            is_released = link.release.is_expected and not link.is_faulty
+            self._listener.on_link_down(link.peer, RELEASED if is_released else link.down.result())
 
     # tasks
 
     async def _keep_connected(self, peer: int) -> None:
-        """Connect to a peer whenever there is no link to it. Runs until it is cancelled.
+        """Connect to a peer whenever there is no link to it. Runs until it is cancelled, or the link is no longer needed.
 
         Of two peers, the one with the lower id connects. The other one waits for `connect_seconds`, and connects only if there is still no
         link. This is necessary if it accepts no connections itself, for instance behind a router.
@@ -398,7 +453,9 @@ class Transport(ABC):
                 await asyncio.wait([link.down], timeout=DIRECT_RETRY_SECONDS if link.session.forwarder else None)
                 if not link.down.done():
                     break
-            addresses = self._addresses[peer]
+            if (addresses := self._addresses.get(peer)) is None:
+                del self._connectors[peer]
+                return
             was_up = await self._connect_once(peer, addresses[attempt % len(addresses)])
             delay = FIRST_BACKOFF_SECONDS if was_up else min(2 * delay, LAST_BACKOFF_SECONDS)
             fault = self._faults.get(peer)

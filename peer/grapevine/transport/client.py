@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import TYPE_CHECKING, Self, TypeVar
 
 import grpc
@@ -20,6 +20,7 @@ from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, d
 from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE, TUNNEL_FACTOR, open_channel, refusal_of
 from grapevine.transport.handshake import Identity, Refusal
+from grapevine.transport.heartbeat import heartbeats
 from grapevine.transport.pinning import certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
 from grapevine.wire import gossip_pb2 as wire
@@ -102,11 +103,13 @@ class PeerClient:
         fallbacks: Addresses to try in order if the first connection fails.
         name: What the certificate of the peer must contain.
         on_revoked: Called when a request fails because the certificate of either side is revoked.
+        on_frame: Called when a part of a snapshot has arrived.
     """
 
     def __init__(self, address: str, credentials: Credentials, connect_seconds: float = 0.0) -> None:
         self.credentials = credentials
         self.on_revoked: Callable[[Refusal], None] = lambda refusal: None
+        self.on_frame: Callable[[], object] = lambda: None
         self.name = ANY_MEMBER
         self.fallbacks: list[str] = []
         self._address = address
@@ -131,7 +134,7 @@ class PeerClient:
         """Send the record of this peer. Return all records that the remote peer has, its own first."""
         request = wire.IntroduceRequest(run=identity.run, member=to_wire([member]).members[0])
         reply = await self._call("Introduce", request, wire.IntroduceReply, REQUEST_SECONDS)
-        return valid_members(reply.members, identity.num_peers)
+        return valid_members(reply.members, identity.max_peers)
 
     async def snapshot(self, out: Tensor, timeout: float = 30.0) -> int:
         """Copy the model of the peer into `out` [d], and return its number of finished rounds. A failure may overwrite a part of `out`."""
@@ -230,7 +233,9 @@ class PeerClient:
         )
         call = method(request, timeout=timeout)
         content: Assembly | None = None
+        cleanup = ExitStack()
         try:
+            cleanup.enter_context(heartbeats(channel))
             while True:
                 async with asyncio.timeout(frame_timeout):
                     message = await call.read()
@@ -243,6 +248,7 @@ class PeerClient:
                 content = content or allocate(frame.total)
                 if (refusal := content.add(frame)) is not None:
                     raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {refusal}")
+                self.on_frame()
                 if content.is_complete:
                     return frame.key
         except TimeoutError:
@@ -251,6 +257,7 @@ class PeerClient:
             raise self._explain(error, timeout or 0.0) from error
         finally:
             call.cancel()
+            cleanup.close()
 
     async def _open_channel(self) -> grpc.aio.Channel:
         """Return the channel to the first address that works, or else to the last one."""

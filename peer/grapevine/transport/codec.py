@@ -17,6 +17,12 @@ FRAME_BYTES: Final = 2 * 1024 * 1024
 """The maximum size of the pieces into which a vector is split. In measurements, transfers took 2.5 times as long with 64 KiB, and 1.4 times
 as long with 16 MiB. The large pieces also blocked the event loop."""
 
+FIRST_CARRIED: Final = 1 << 61
+"""Exchanges that outlive their round are numbered per link. Their keys use the rounds from this one on, which training never reaches."""
+
+AFTER_ALL_ROUNDS: Final = 1 << 62
+"""A round beyond that of any exchange."""
+
 
 class ExchangeKey(NamedTuple):
     """Identifies an exchange between two peers.
@@ -27,6 +33,10 @@ class ExchangeKey(NamedTuple):
 
     round: int
     phase: int
+
+    @property
+    def is_carried(self) -> bool:
+        return self.round >= FIRST_CARRIED
 
 
 _HEADER = struct.Struct("<QQIB3xQQ")

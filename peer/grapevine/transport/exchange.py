@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import math
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
@@ -26,7 +27,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from grapevine.transport.codec import Assembly, DType, ExchangeKey, Frame
+from grapevine.transport.codec import FRAME_BYTES, Assembly, DType, ExchangeKey, Frame
 from grapevine.transport.control import ControlSender
 from grapevine.transport.handshake import Handshake
 from grapevine.wire import gossip_pb2 as wire
@@ -79,6 +80,11 @@ class ExchangeHandle:
         outcome: Resolves to the result. It never holds an exception, and the transport never cancels it.
         payload: The vector to send, until the link has written it.
         link: None before the link has opened the exchange.
+        round: The round in which this peer has opened it.
+        remote_round: The round in which the remote peer has opened it, or -1 until that is known.
+        weight: The mixing weight in the vote of this peer.
+        remote_weight: That in the vote of the remote peer, or None until it arrives.
+        progress_at: When data was last transferred (`time.monotonic`). Minus infinity until the remote peer has begun the exchange.
     """
 
     def __init__(
@@ -90,8 +96,15 @@ class ExchangeHandle:
         *,
         atomic: bool,
         on_received: Callable[[], None] | None = None,
+        weight: float = 0.0,
+        round: int | None = None,
     ) -> None:
         self.key = key
+        self.round = key.round if round is None else round
+        self.remote_round = -1
+        self.weight = weight
+        self.remote_weight: float | None = None
+        self.progress_at = -math.inf
         self.outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.payload: memoryview | None = None if send is None else byte_view(send)
         self.dtype = DType.FLOAT32 if send is None else DTYPES[send.dtype]
@@ -104,7 +117,6 @@ class ExchangeHandle:
         self._awaits_reply = on_received is not None  # the caller has not supplied the vector to send yet
         self._opened_at = time.monotonic()  # uvloop's clock has a resolution of 1 ms only
         self._has_voted = False
-        self._remote_has_voted = False
         self._grace_timer: asyncio.TimerHandle | None = None
 
     # methods for the daemon
@@ -117,6 +129,13 @@ class ExchangeHandle:
         self.payload, self.dtype = byte_view(send), DTYPES[send.dtype]
         assert self.link is not None
         self.link.send_payload(self)
+
+    def carry(self, copy: Tensor, weight: float) -> None:
+        """Send the rest of the vector from a copy of it, and vote for this weight unless this peer has voted already."""
+        if self.payload is not None:
+            self.payload = byte_view(copy)
+        if not self._has_voted:
+            self.weight = weight
 
     def cancel(
         self,
@@ -134,11 +153,20 @@ class ExchangeHandle:
 
     # methods for the link
 
+    def remote_begins(self, round: int) -> None:
+        self.remote_round, self.progress_at = round, time.monotonic()
+
+    def frame_written(self) -> None:
+        if self.progress_at > -math.inf:  # until then, frames only fill the buffers of the connection
+            self.progress_at = time.monotonic()
+
     def add_frame(self, frame: Frame) -> str | None:
         """Copy a received piece of the vector into the buffer of the exchange. Return None, or the reason to refuse the piece."""
         if self._inbound is None:
             return "size"
         refusal = self._inbound.add(frame)
+        if refusal is None and len(frame.payload) == FRAME_BYTES:  # a trickle of tiny frames is no progress
+            self.progress_at = time.monotonic()
         if refusal is None and self._inbound.is_complete:
             if self._on_received is not None:
                 self._on_received()
@@ -161,9 +189,10 @@ class ExchangeHandle:
                 self.link.send_abort(self.key, abort_reason)
             self._end(reason)
 
-    def update(self, *, remote_votes: bool = False) -> None:
+    def update(self, *, remote_vote: float | None = None) -> None:
         """Continue after a change: vote if that is due, and end the exchange if it has succeeded."""
-        self._remote_has_voted |= remote_votes
+        if self.remote_weight is None:
+            self.remote_weight = remote_vote
         if not self.is_open or not self.has_received_all:
             return
         is_sent = self.payload is None and not self._awaits_reply
@@ -173,8 +202,9 @@ class ExchangeHandle:
             return
         if not self._has_voted and self.link is not None:
             self._has_voted = True
-            self.link.control.put(wire.ControlMessage(vote=wire.Vote(round=self.key.round, phase=self.key.phase)))
-        if self._remote_has_voted and is_sent:  # a vote for a vector that was not sent is invalid
+            vote = wire.Vote(round=self.key.round, phase=self.key.phase, weight=self.weight)
+            self.link.control.put(wire.ControlMessage(vote=vote))
+        if self.remote_weight is not None and is_sent:  # a vote for a vector that was not sent is invalid
             self._end(None)
 
     def _end(self, lost: LossReason | None) -> None:

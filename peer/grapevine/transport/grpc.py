@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import secrets
 import struct
 import sys
@@ -34,14 +35,16 @@ from grapevine.transport.base import READ_SECONDS, Listener, Transport
 from grapevine.transport.client import PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
 from grapevine.transport.exchange import byte_view
+from grapevine.transport.forwarding.choice import GROUP_SIZE
 from grapevine.transport.forwarding.fallback import Fallback
 from grapevine.transport.forwarding.forwarder import MAX_CALLS, REVOCATION_SECONDS, Forwarder
 from grapevine.transport.forwarding.registrations import Registrations, Route
-from grapevine.transport.forwarding.tunnel import local_end, route_to
+from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE, open_channel, refusal_of
 from grapevine.transport.grpc_server import Handshakes, start_server
 from grapevine.transport.grpc_stream import Call, Context, GrpcStream, certificate_names, client_certificate, end
 from grapevine.transport.handshake import Handshake, Identity, Refusal
+from grapevine.transport.heartbeat import beat, heartbeats, serve_heartbeats
 from grapevine.transport.local import LocalConnection, LocalSocket, connect_local
 from grapevine.transport.message_stream import SlowNetwork, StreamClosed
 from grapevine.transport.pinning import REVOKED, certificate_to_pin, revoked_server
@@ -50,6 +53,7 @@ from grapevine.wire import gossip_pb2 as wire
 
 CONTROL: Final = f"/{PACKAGE_SERVICE}/Control"
 EXCHANGE: Final = f"/{PACKAGE_SERVICE}/Exchange"
+WATCH: Final = f"/{PACKAGE_SERVICE}/Watch"
 STATUS: Final = f"/{PACKAGE_SERVICE}/Status"
 SESSION_KEY: Final = "grapevine-session-bin"
 MAX_SNAPSHOTS: Final = 2
@@ -136,6 +140,7 @@ class GrpcTransport(Transport):
         own = wire.Registration(run=identity.run, peer=identity.peer)
         self._registrations = Registrations(own, credentials, timeout, forwarders, self._tunnel_port)
         self._routing: asyncio.Task[None] | None = None
+        self._hidden: set[int] = set()  # peers whose address was unreachable when their last link came up
         self._tls_refused: set[int] = set()  # peers whose TLS error has been reported already
         self._expected_streams: ExpectedStreams = {}
         self._local_socket = LocalSocket(self._expected_streams)
@@ -153,7 +158,7 @@ class GrpcTransport(Transport):
     def set_members(self, addresses: Mapping[int, str]) -> None:
         own = addresses.get(self.identity.peer)
         self._registrations.set_members(
-            each for _, each in sorted(addresses.items()) if each != own and not is_local(each)
+            {peer: each for peer, each in addresses.items() if each != own and not is_local(each)}
         )
         if self._routing is None and self._server is not None and self._registrations.has_candidates:
             self._routing = self._spawn(self._keep_routing(), "route through forwarders")
@@ -164,11 +169,9 @@ class GrpcTransport(Transport):
             here = self._listen.replace("0.0.0.0:", "127.0.0.1:") if self._listen.startswith("0.") else self._listen
             routes.append(route_to(peer, here.replace("[::]", "[::1]")))
         link = self._links.get(peer)
-        # The peer with the lower id dials first. If the other one had to open the link, its address is unreachable.
-        is_hidden = link is not None and (
-            link.session.forwarder or (peer > self.identity.peer and not link.session.is_from_lower)
-        )
-        if routes and is_hidden:
+        if link is None:
+            self._registrations.seek(peer, time.monotonic())
+        if routes and link is not None and self._is_hidden(link.session):
             routes.append(address)
             address = routes.pop(0)
         client = PeerClient(address, self._credentials)
@@ -177,8 +180,26 @@ class GrpcTransport(Transport):
             client.name, client.fallbacks = peer_name(peer), routes[:2]
         return client
 
+    def _is_hidden(self, session: Handshake) -> bool:
+        """Return whether a link shows that the remote peer's address is unreachable. The peer with the lower id dials first."""
+        return bool(session.forwarder) or (session.peer > self.identity.peer and not session.is_from_lower)
+
     def has_route(self, peer: int) -> bool:
         return peer in self._forwarder.peers or bool(self._registrations.routes(peer))
+
+    async def is_silent(self, address: str, peer: int) -> bool:
+        host, _, port = address.rpartition(":")
+        if peer in self._hidden or is_route(address) or not port.isdecimal():  # its address never answered
+            return False
+        try:
+            async with asyncio.timeout(self._timeout):
+                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+        except OSError as error:
+            return isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+        except (ValueError, OverflowError):  # the address is invalid
+            return False
+        writer.close()
+        return False
 
     def num_unauthenticated(self) -> int:
         return self._handshakes.num_failed(time.monotonic())
@@ -217,7 +238,8 @@ class GrpcTransport(Transport):
 
         try:
             while True:
-                self._registrations.renew(now := time.monotonic())
+                direct = {peer for peer, link in self._links.items() if not link.session.forwarder}
+                self._registrations.renew(now := time.monotonic(), direct, self._addresses.keys() - direct)
                 missing = self._addresses.keys() - self._links.keys() - attempts.keys()
                 missing -= set(self._forwarder.peers)  # these peers can connect directly
                 for peer, route in fallback.choose({j: self._registrations.routes(j) for j in missing}, now).items():
@@ -252,6 +274,12 @@ class GrpcTransport(Transport):
                     frames = await self._open_frames(channel, session)
                     cleanup.callback(frames.close)
                 self._tls_refused.discard(peer)
+                # With shared memory, no data delays gRPC's pings, which cost less CPU time than heartbeats.
+                if isinstance(frames, GrpcStream) and not forwarder:
+                    cleanup.enter_context(heartbeats(channel))
+                # Behind a loopback port may be a tunnel, in which the watch would queue behind the vectors.
+                if isinstance(frames, GrpcStream) and not is_local(address):
+                    cleanup.callback(self._spawn(self._open_watch(session, address, pinned), f"watch {peer}").cancel)
                 await self._run_streams(session, control, frames, pinned)
             except StreamClosed:
                 if self._credentials.revocations is not None:  # the remote peer may have a newer list
@@ -272,6 +300,18 @@ class GrpcTransport(Transport):
             raise StreamClosed("the remote peer refused the stream")
         return GrpcStream(call)
 
+    async def _open_watch(self, session: Handshake, address: str, pinned: bytes | None) -> None:
+        """Run the second connection of a link, which detects a lost peer during a transfer (heartbeat.py)."""
+        async with open_channel(address, self._credentials, peer_name(session.peer), self._timeout, pinned) as channel:
+            metadata = ((SESSION_KEY, _TOKEN.pack(session.tag_out)),)
+            stream = GrpcStream(channel.stream_stream(WATCH)(metadata=metadata, wait_for_ready=True))
+            await beat(stream, partial(self._close_silent_link, _TOKEN.pack(session.tag_in)))
+
+    def _close_silent_link(self, token: object) -> None:
+        for link in list(self._links.values()):
+            if _TOKEN.pack(link.session.tag_in) == token:
+                link.close("the remote peer does not answer")
+
     async def _run_streams(
         self, session: Handshake, control: GrpcStream, frames: GrpcStream | LocalConnection, certificate: bytes | None
     ) -> None:
@@ -280,6 +320,7 @@ class GrpcTransport(Transport):
         Args:
             certificate: The remote peer's certificate, if it is known.
         """
+        (self._hidden.add if self._is_hidden(session) else self._hidden.discard)(session.peer)
         with contextlib.ExitStack() as cleanup:
             if self._credentials.revocations is not None:
                 cleanup.callback(self._spawn(self._close_when_revoked(session, certificate), "check revocation").cancel)
@@ -329,7 +370,7 @@ class GrpcTransport(Transport):
     async def _start_server(self, listen: str, timeout: float | None) -> tuple[grpc.aio.Server, int]:
         handlers, max_calls = (
             (self._methods(), self._forwarder.handler()),
-            2 * self.identity.num_peers + SPARE_CALLS + MAX_CALLS,
+            2 * self.identity.max_peers + SPARE_CALLS + MAX_CALLS,
         )
         return await start_server(listen, self._credentials, handlers, max_calls, timeout, self._handshakes)
 
@@ -357,6 +398,7 @@ class GrpcTransport(Transport):
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Control": grpc.stream_stream_rpc_method_handler(checked(self._control)),
             "Exchange": grpc.stream_stream_rpc_method_handler(checked(self._exchange)),
+            "Watch": grpc.stream_stream_rpc_method_handler(checked(self._watch)),
             "Status": unary(self._status, wire.StatusRequest, wire.StatusReply),
             "Introduce": unary(self._introduce, wire.IntroduceRequest, wire.IntroduceReply),
             "Invite": unary(self._invite, wire.InviteRequest, wire.Invitation),
@@ -367,7 +409,7 @@ class GrpcTransport(Transport):
     async def _refuse_if_revoked(self, context: Context) -> None:
         if self._credentials.is_revoked(client_certificate(context)):
             names = certificate_names(context)
-            self._report_revoked(next((i for i in range(self.identity.num_peers) if peer_name(i) in names), None))
+            self._report_revoked(next((i for i in range(self.identity.max_peers) if peer_name(i) in names), None))
             await end(context, grpc.StatusCode.PERMISSION_DENIED, REVOKED)
 
     async def _control(self, _requests: AsyncIterator[bytes], context: Context) -> None:
@@ -407,16 +449,24 @@ class GrpcTransport(Transport):
         expected.set_result(frames)
         await frames.over
 
+    async def _watch(self, _requests: AsyncIterator[bytes], context: Context) -> None:
+        token = dict(context.invocation_metadata() or ()).get(SESSION_KEY)
+        await serve_heartbeats(context, self._credentials, partial(self._close_silent_link, token))
+
     async def _status(self, _request: wire.StatusRequest, _context: Context) -> wire.StatusReply:
         reply = self._service.status()
         reply.forwarded_peers[:] = self._forwarder.peers
+        if reply.num_peers > GROUP_SIZE:
+            for neighbor in reply.neighbors:
+                if routes := self._registrations.routes(neighbor.peer):
+                    reply.routes[neighbor.peer] = routes[0].address
         return reply
 
     async def _invite(self, _request: wire.InviteRequest, _context: Context) -> wire.Invitation:
         return self._service.invitation()
 
     async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
-        members = valid_members([request.member], self.identity.num_peers)
+        members = valid_members([request.member], self.identity.max_peers)
         if members and peer_name(members[0].slot) in certificate_names(context):
             self._service.on_caller(members[0], request.run)
         if request.run != self.identity.run or not members:

@@ -47,22 +47,21 @@ MAX_CONNECTIONS: Final = 4096
 TUNNEL_FACTOR: Final = 3
 """A connection through a forwarder may take this many times as long to open as a direct one."""
 
-KEEPALIVE_SECONDS: Final = 0.5
-"""If no data arrives for this time, gRPC sends a ping. With its defaults, it would detect a lost connection only after minutes."""
+STALL_SECONDS: Final = 1.0
+"""gRPC sends a ping if no bytes have arrived for this time, plus half of the time for an attempt to connect. The answer may take as
+long. Heartbeats prevent these pings on a working connection (heartbeat.py)."""
 
-STALL_SECONDS: Final = 1.5
-"""A connection survives a stall of this length, plus half of the time for an attempt to connect. gRPC uses the timeout of its pings also as
-TCP_USER_TIMEOUT, after which the system closes a connection with unacknowledged data. So pings begin early, and have a long timeout."""
+RETRANSMISSION_SECONDS: Final = 20.0
+"""The system closes a connection that has been retransmitting for this time (TCP_USER_TIMEOUT), even if bytes still arrive."""
 
 
 def _keepalive_options(timeout: float) -> list[tuple[str, int]]:
-    stall = STALL_SECONDS + timeout / 2
+    stall_ms = int((STALL_SECONDS + timeout / 2) * 1000)
     return [
-        # While another ping of gRPC is unanswered, gRPC sends no keepalive ping. This option limits that time. With the default of 60 s,
-        # gRPC would detect a lost connection too late.
-        ("grpc.http2.ping_timeout_ms", int((KEEPALIVE_SECONDS + stall) * 1000)),
-        ("grpc.keepalive_time_ms", int(KEEPALIVE_SECONDS * 1000)),
-        ("grpc.keepalive_timeout_ms", int(stall * 1000)),
+        ("grpc.keepalive_time_ms", stall_ms),
+        ("grpc.http2.ping_timeout_ms", stall_ms),
+        # Despite its name, this option only sets TCP_USER_TIMEOUT.
+        ("grpc.keepalive_timeout_ms", int(RETRANSMISSION_SECONDS * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
     ]
 
@@ -71,7 +70,7 @@ def channel_options(timeout: float | None) -> list[tuple[str, int]]:
     """Return the gRPC options that both ends of a connection need.
 
     Args:
-        timeout: The connection timeout in seconds, half of which is added to the keepalive timeout. None disables keepalive pings. Use it
+        timeout: The connection timeout in seconds, which lengthens STALL_SECONDS. None disables keepalive pings. Use it
             inside a tunnel, where pings would queue behind buffered data, and the outer connections detect a loss.
     """
     return [
@@ -92,7 +91,8 @@ def server_options(timeout: float | None) -> list[tuple[str, int]]:
     """Return the gRPC options of the peer that accepts connections."""
     return [
         *channel_options(timeout),
-        ("grpc.http2.min_ping_interval_without_data_ms", int(KEEPALIVE_SECONDS * 250)),
+        # By default, a server pings after some cancelled calls. Such a ping could time out behind the data of other calls.
+        ("grpc.http2.ping_on_rst_stream_percent", 0),
         ("grpc.http2.max_ping_strikes", 0),
         ("grpc.so_reuseport", 0),
         ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_SECONDS * 1000)),

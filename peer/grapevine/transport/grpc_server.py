@@ -14,6 +14,7 @@ import grpc.aio
 from grapevine.security.certificates import Credentials
 from grapevine.transport.grpc_channel import HANDSHAKE_SECONDS, MAX_CONNECTIONS, listen_error, server_options
 from grapevine.transport.grpc_stream import Context
+from grapevine.transport.heartbeat import heartbeat_handler
 
 _KINDS: Final = ("unary_unary", "unary_stream", "stream_stream")
 
@@ -92,9 +93,11 @@ async def start_server(
     """Return a running server and its port. Raises OSError.
 
     Args:
+        max_calls: The limit for concurrent calls. One is added for the heartbeats of each possible connection.
         timeout: The connection timeout in seconds, or None for a server behind tunnels, which sends no keepalive pings.
     """
-    server = grpc.aio.server(options=server_options(timeout), maximum_concurrent_rpcs=max_calls)
+    server = grpc.aio.server(options=server_options(timeout), maximum_concurrent_rpcs=max_calls + MAX_CONNECTIONS)
+    handlers = [*handlers, heartbeat_handler(credentials)]
     server.add_generic_rpc_handlers([_Recording(each, handshakes, credentials) for each in handlers])
     own = grpc.ssl_server_certificate_configuration(
         [(credentials.key, credentials.certificate)], credentials.authorities

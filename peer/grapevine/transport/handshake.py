@@ -19,7 +19,7 @@ from grapevine.system.version import __version__
 from grapevine.transport.message_stream import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
-PROTOCOL: Final = 21
+PROTOCOL: Final = 22
 """The version of the protocol between peers. Two peers can connect only if they have the same version."""
 
 MAX_CONTROL_BYTES: Final = 64 * 1024
@@ -36,6 +36,7 @@ class Identity:
         fingerprint: A hash of the names, shapes and dtypes in the model.
         settings: The options that must be equal on all peers, as text.
         process: A number that differs between two processes of one peer.
+        max_growth: How many slots the run can add to `num_peers`. It follows from the settings, and is not sent.
     """
 
     run: str
@@ -44,6 +45,12 @@ class Identity:
     fingerprint: str
     settings: Mapping[str, str]
     process: int = field(default_factory=lambda: time.time_ns(), compare=False)
+    max_growth: int = field(default=0, compare=False)
+
+    @property
+    def max_peers(self) -> int:
+        """All valid peer ids are below this number."""
+        return self.num_peers + self.max_growth
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +131,7 @@ def check_hello(
     if remote.num_peers != local.num_peers:
         sizes = f"expects {remote.num_peers} peers in the cluster, but this peer expects {local.num_peers}"
         return Refusal("num_peers", f"{name} {sizes}")
-    if not 0 <= remote.peer < local.num_peers:
+    if not 0 <= remote.peer < local.max_peers:
         return Refusal("peer", f"{name} can not exist in a cluster of {local.num_peers} peers")
     if remote.peer == local.peer:
         return Refusal("peer", f"{name} has the same id as this peer")
@@ -172,7 +179,8 @@ def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
 
 
 def encode_hello(identity: Identity, tag_in: int, forwarder: str = "") -> bytes:
-    hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, forwarder=forwarder, **asdict(identity))
+    fields = {name: value for name, value in asdict(identity).items() if name != "max_growth"}
+    hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, forwarder=forwarder, **fields)
     return wire.ControlMessage(hello=hello).SerializeToString()
 
 

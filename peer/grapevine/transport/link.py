@@ -17,6 +17,9 @@ the exchange, or when the remote peer aborts it.
 - Consider the open exchange with the smallest key in the whole cluster. No reader has stopped at this exchange or at an earlier one. So
   this exchange makes progress, or a peer cancels it. The same then holds for the next exchange.
 
+**Carried exchanges** outlive their round, and have their own sequence of keys (`carried_key`). So their frames could block those of an
+ordinary exchange for which this peer waits. In that case the link declines the carried exchange.
+
 **Order of messages.** Each stream keeps its order, so an ABORT message never overtakes a vote. But there is no order between the two
 streams: an ABORT message can arrive before the frames of its exchange. If the exchange is not open yet, the link stores the abort, drops
 these frames, and lets the exchange fail when it is opened. The link also stores votes that arrive before their exchange is opened.
@@ -25,16 +28,28 @@ these frames, and lets the exchange fail when it is opened. The link also stores
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Coroutine, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from grapevine.members.records import Closed, Member
-from grapevine.transport.codec import HEADER_BYTES, ExchangeKey, Frame, Malformed, decode, encode_header, pieces
+from grapevine.transport.codec import (
+    FIRST_CARRIED,
+    FRAME_BYTES,
+    HEADER_BYTES,
+    ExchangeKey,
+    Frame,
+    Malformed,
+    decode,
+    encode_header,
+)
 from grapevine.transport.control import ControlSender, Traffic
 from grapevine.transport.exchange import ExchangeHandle, LossReason
 from grapevine.transport.handshake import Handshake, parse_control
 from grapevine.transport.message_stream import MessageStream, StreamClosed
 from grapevine.transport.records import from_wire
+from grapevine.transport.release import Release
 from grapevine.wire import gossip_pb2 as wire
 
 MAX_EARLY: Final = 1024
@@ -49,7 +64,25 @@ PART_BYTES: Final = 48 * 1024
 MAX_MALFORMED: Final = 100
 """After this number of invalid messages from the remote peer, the link is closed."""
 
+ANNOUNCED_BYTES: Final = 256 * 1024
+"""A BEGIN message announces atomic exchanges, and other vectors from this size on. It would slow down a ring with small slices."""
+
 _NO_KEY: Final = ExchangeKey(-1, 0)
+
+
+@dataclass(slots=True)
+class _Sequence:
+    """The newest keys of the ordinary or the carried exchanges on a link.
+
+    Attributes:
+        opened: The newest exchange that this peer has opened.
+        begun: The newest one that the remote peer has announced.
+        begun_in: The round of the remote peer at that time.
+    """
+
+    opened: ExchangeKey
+    begun: ExchangeKey = _NO_KEY
+    begun_in: int = -1
 
 
 class Listener(Protocol):
@@ -74,7 +107,7 @@ class Listener(Protocol):
         """Count a received message that was invalid or came too late. README.md lists the reasons."""
 
     def on_first_frame(self, peer: int, round: int) -> None:
-        """Handle the first bytes of a vector. They show that the peer has reached this round."""
+        """Handle the announcement or the first bytes of a vector. They show that the peer has reached this round."""
 
     def on_message(self, peer: int, data: bytes) -> str:
         """Handle a message of `Transport.send`. Return "" if it is valid. Otherwise return what is wrong, which closes the link."""
@@ -110,15 +143,17 @@ class Link:
         self.down: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.is_faulty = False
         self.control = ControlSender(local_control or control, self.down, traffic, self.close)
+        self.release = Release(self.control.put, self.close, session.grace_seconds)
         self._controls_in = (control,) if local_control is None else (control, local_control)
         self._frames = frames
         self._listener = listener
         self._traffic = traffic
         self._oldest_valid = oldest_valid
         self._open: dict[ExchangeKey, ExchangeHandle] = {}
-        # Exchanges that only the remote peer has opened: None if it has voted, otherwise the reason why it has cancelled the exchange.
-        self._early: dict[ExchangeKey, LossReason | None] = {}
-        self._newest_opened = self._newest_aborted = self._newest_received = _NO_KEY
+        # Exchanges that only the remote peer has opened: the weight in its vote, or the reason why it has cancelled the exchange.
+        self._early: dict[ExchangeKey, LossReason | float] = {}
+        self._ordinary, self._carried = _Sequence(_NO_KEY), _Sequence(ExchangeKey(FIRST_CARRIED - 1, 0))
+        self._newest_aborted = self._newest_received = _NO_KEY
         self._latest_late = _NO_KEY  # the exchange of the latest vector that arrived too late
         self._num_malformed = self._num_written = 0
         self._parts: list[bytes] = []  # the received parts of a `Transport.send` message that is not complete yet
@@ -127,29 +162,61 @@ class Link:
 
     # methods for the transport
 
+    @property
+    def has_open_exchange(self) -> bool:
+        return bool(self._open) or self.offered_round() is not None
+
+    def carried_key(self) -> ExchangeKey:
+        """Return the key of the next carried exchange. It skips those that the remote peer has already given up."""
+        opened, begun = self._carried.opened, self._carried.begun
+        return begun if self.offered_round() is not None else ExchangeKey(max(opened, begun).round + 1, 0)
+
+    def offered_round(self) -> int | None:
+        """Return the round in which the remote peer has opened a carried exchange that waits for this peer, or None."""
+        carried = self._carried
+        return carried.begun_in if carried.begun > carried.opened and self._can_be_opened(carried.begun) else None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no exchange is open, and no received vector waits for one."""
+        return not self.has_open_exchange and not self._can_be_opened(self._newest_received)
+
     def open(self, exchange: ExchangeHandle) -> None:
         """Begin an exchange. Raises ValueError if its key is not greater than those of all earlier exchanges on this link."""
-        key = exchange.key
-        if key <= self._newest_opened:
-            raise ValueError(f"exchange {key} with peer {self.peer} opened after {self._newest_opened}")
+        key, sequence = exchange.key, self._sequence(exchange.key)
+        if key <= sequence.opened:
+            raise ValueError(f"exchange {key} with peer {self.peer} opened after {sequence.opened}")
         exchange.link = self
+        self.release.withdraw()
         if self.down.done():
             exchange.fail(LossReason.LINK_DOWN)
             return
-        self._newest_opened = key
+        sequence.opened = key
         if key < self._oldest_valid:
             exchange.fail(LossReason.STALE, wire.ABORT_REASON_STALE)
             return
-        aborted, has_vote = self._early.get(key), key in self._early
+        early = self._early.get(key)
         self._forget_early(before=ExchangeKey(key.round, key.phase + 1))
-        if aborted is not None:
-            exchange.fail(aborted)
+        if isinstance(early, LossReason):
+            exchange.fail(early)
         else:
             self._open[key] = exchange
+            if sequence.begun == key:
+                exchange.remote_begins(sequence.begun_in)
+            if exchange.atomic:
+                self._announce(exchange)
             if exchange.payload is not None:
                 self.send_payload(exchange)
-            exchange.update(remote_votes=has_vote)  # it can end at once if it expects no vector
+            exchange.update(remote_vote=early)  # it can end at once if it expects no vector
         self._may_read.set()
+
+    def _sequence(self, key: ExchangeKey) -> _Sequence:
+        return self._carried if key.is_carried else self._ordinary
+
+    def _announce(self, exchange: ExchangeHandle) -> None:
+        (round, phase), sends = exchange.key, exchange.payload is not None
+        begin = wire.Begin(round=round, phase=phase, sender_round=exchange.round, sends=sends)
+        self.control.put(wire.ControlMessage(begin=begin))
 
     def advance(self, key: ExchangeKey) -> None:
         """Cancel all exchanges with a smaller key than this one. Data that still arrives for them is dropped."""
@@ -163,13 +230,17 @@ class Link:
 
     def _forget_early(self, before: ExchangeKey) -> None:
         if self._early:
-            self._early = {key: aborted for key, aborted in self._early.items() if key >= before}
+            self._early = {
+                key: result
+                for key, result in self._early.items()
+                if key >= before or key.is_carried != before.is_carried
+            }
 
-    def _add_early(self, key: ExchangeKey, aborted: LossReason | None) -> bool:
+    def _add_early(self, key: ExchangeKey, result: LossReason | float) -> bool:
         """Store a vote or an ABORT message. Return False if there is no room for it."""
         has_room = len(self._early) < MAX_EARLY
         if has_room:
-            self._early[key] = aborted
+            self._early[key] = result
         return has_room
 
     def send(self, data: bytes) -> None:
@@ -219,16 +290,20 @@ class Link:
 
     async def _write_payload(self, exchange: ExchangeHandle) -> None:
         """Send the vector of an exchange piece by piece. Stop early if the exchange ends."""
-        payload, frames = exchange.payload, self._frames
-        if payload is None:
+        if exchange.payload is None:
             return
-        for offset, piece in pieces(payload):
-            num_bytes = HEADER_BYTES + len(piece)
+        total, frames = len(exchange.payload), self._frames
+        if not exchange.atomic and total >= ANNOUNCED_BYTES:
+            self._announce(exchange)
+        for offset in range(0, max(total, 1), FRAME_BYTES):
+            num_bytes = HEADER_BYTES + min(FRAME_BYTES, total - offset)
             await frames.wait_for_room(num_bytes)
             if not exchange.is_open:  # then the daemon may already change the vector
                 return
-            header = encode_header(exchange.key, self.session.tag_out, len(payload), offset, exchange.dtype)
-            await frames.write(header, piece)
+            header = encode_header(exchange.key, self.session.tag_out, total, offset, exchange.dtype)
+            # `carry` may have replaced the payload by a copy since the last frame.
+            await frames.write(header, exchange.payload[offset : offset + FRAME_BYTES])
+            exchange.frame_written()
             self._num_written += 1
             self._traffic.bytes_sent += num_bytes
             if not exchange.is_open:
@@ -252,10 +327,13 @@ class Link:
 
     async def _handle_frame(self, frame: Frame) -> None:
         key = frame.key
-        if frame.offset == 0 and key >= self._oldest_valid and key > self._newest_received:
-            self._newest_received = key
-            self._listener.on_first_frame(self.peer, key.round)
+        if frame.offset == 0 and not key.is_carried:
+            self._vector_begins(key)
         while self._can_be_opened(key):
+            if key.is_carried and any(not (e.key.is_carried or e.has_received_all) for e in self._open.values()):
+                self._add_early(key, LossReason.DECLINED)
+                self.send_abort(key, wire.ABORT_REASON_DECLINED)
+                break
             self._may_read.clear()
             await self._may_read.wait()
         if (exchange := self._open.get(key)) is None:
@@ -263,9 +341,15 @@ class Link:
         elif (refusal := exchange.add_frame(frame)) is not None:
             self._refuse_frame(Malformed(refusal, key))
 
+    def _vector_begins(self, key: ExchangeKey) -> None:
+        if key >= self._oldest_valid and key > self._newest_received:
+            self._newest_received = key
+            self._listener.on_first_frame(self.peer, key.round)
+
     def _can_be_opened(self, key: ExchangeKey) -> bool:
         """Return whether this peer can still open an exchange: it is neither over, nor opened or skipped, nor cancelled."""
-        return key >= self._oldest_valid and key > self._newest_opened and self._early.get(key) is None
+        is_new = key >= self._oldest_valid and key > self._sequence(key).opened
+        return is_new and not isinstance(self._early.get(key), LossReason)
 
     def _drop_late_frame(self, key: ExchangeKey) -> None:
         """Count a frame that arrived after the end of its exchange. For the first one, send ABORT, so that the rest is not sent."""
@@ -275,7 +359,7 @@ class Link:
             return
         self._latest_late = key
         self._traffic.late_payloads += 1
-        is_over = is_stale or key <= self._newest_opened
+        is_over = is_stale or key <= self._sequence(key).opened
         if is_over and key != self._newest_aborted:  # a second ABORT for an older exchange does no harm
             self.send_abort(key, wire.ABORT_REASON_STALE)
 
@@ -305,21 +389,27 @@ class Link:
     def _handle(self, message: wire.ControlMessage) -> str | None:
         """Handle a control message. Return None if it is valid, otherwise the reason under which it is counted."""
         match message.WhichOneof("body"):
+            case "begin":
+                return self._handle_begin(message.begin)
+            case "vote" if not math.isfinite(message.vote.weight):
+                return "control"
             case "vote":
-                return self._handle_result(ExchangeKey(message.vote.round, message.vote.phase), None)
+                return self._handle_result(ExchangeKey(message.vote.round, message.vote.phase), message.vote.weight)
             case "abort":
                 lost = LossReason.STALE if message.abort.reason == wire.ABORT_REASON_STALE else LossReason.DECLINED
                 return self._handle_result(ExchangeKey(message.abort.round, message.abort.phase), lost)
             case "part":
                 return self._handle_part(message.part)
-            case "closed" if message.closed.peer >= self.session.num_peers:
-                return "closed"
             case "closed":
-                self._listener.on_closed(self.peer, Closed(message.closed.peer, message.closed.round))
+                return self._handle_closed([message.closed])
+            case "closed_batch":
+                return self._handle_closed(message.closed_batch.closed)
             case "ping":
                 self.control.on_ping(message.ping)
             case "goodbye":
                 self.control.on_goodbye(message.goodbye)
+            case "release":
+                self.release.on_offer()
             case "trace":
                 trace = message.trace
                 self._listener.on_trace(self.peer, ExchangeKey(trace.round, trace.phase), trace.traceparent)
@@ -333,15 +423,39 @@ class Link:
                 return "control"
         return None
 
-    def _handle_result(self, key: ExchangeKey, aborted: LossReason | None) -> str | None:
-        """Handle an ABORT message, or a vote (None). Both are valid after the end of their exchange, because messages can cross."""
+    def _handle_closed(self, batch: Sequence[wire.Closed]) -> str | None:
+        for closed in batch:
+            if closed.peer >= self.session.num_peers or not 0 <= closed.seconds < math.inf:
+                return "closed"
+            self._listener.on_closed(self.peer, Closed(closed.peer, closed.round, closed.seconds))
+        return None
+
+    def _handle_begin(self, begin: wire.Begin) -> str | None:
+        key = ExchangeKey(begin.round, begin.phase)
+        sequence = self._sequence(key)
+        if key.is_carried and not sequence.begun.round < key.round <= self.carried_key().round + MAX_EARLY:
+            return "control"
+        if key > sequence.begun:
+            sequence.begun, sequence.begun_in = key, begin.sender_round
         if (exchange := self._open.get(key)) is not None:
-            if aborted is None:
-                exchange.update(remote_votes=True)
+            exchange.remote_begins(begin.sender_round)
+        if key.is_carried:
+            self._listener.on_first_frame(self.peer, begin.sender_round)
+        elif begin.sends:
+            self._vector_begins(key)
+        if key < self._oldest_valid and exchange is None:
+            self.send_abort(key, wire.ABORT_REASON_STALE)
+        return None
+
+    def _handle_result(self, key: ExchangeKey, result: LossReason | float) -> str | None:
+        """Handle an ABORT message, or a vote for a weight. Both are valid after the end of their exchange, because messages can cross."""
+        if (exchange := self._open.get(key)) is not None:
+            if isinstance(result, LossReason):
+                exchange.fail(result)
             else:
-                exchange.fail(aborted)
+                exchange.update(remote_vote=result)
         elif self._can_be_opened(key):
-            if not self._add_early(key, aborted):
+            if not self._add_early(key, result):
                 return "early"
             self._may_read.set()
         return None

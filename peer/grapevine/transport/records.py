@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 
 from grapevine.members.absence import Absence
-from grapevine.members.digest import NUMBERS, Digest
+from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
 from grapevine.members.links import LinkStatus
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import NO_LOOP, LoopProgress
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
 from grapevine.wire import gossip_pb2 as wire
 
 #: The fields that have the same name and type in `Member` and in its protobuf message.
-_COMMON = ("slot", "incarnation", "version", "process", "address", "round", "start_clock", "age_seconds", "machine")
+_COMMON = (
+    "slot",
+    "incarnation",
+    "version",
+    "process",
+    "address",
+    "round",
+    "start_clock",
+    "age_seconds",
+    "machine",
+    "revision",
+    "watch",
+)
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}
 
@@ -28,8 +41,22 @@ def from_wire(message: wire.Members, num_peers: int) -> list[Member]:
 
 
 def valid_members(members: Iterable[wire.Member], num_peers: int) -> list[Member]:
-    decoded = (_decode(member) for member in members if member.state in _STATES)
-    return [member for member in decoded if invalid_member_field(member, num_peers) is None]
+    valid = []
+    for member in members:
+        age, member.age_seconds = member.age_seconds, 0.0
+        decoded = _parse(member.SerializeToString(), num_peers)
+        member.age_seconds = age
+        if decoded is not None and 0 <= age <= MAX_AGE_SECONDS:
+            valid.append(decoded._replace(age_seconds=age))
+    return valid
+
+
+@lru_cache(maxsize=128)
+def _parse(data: bytes, num_peers: int) -> Member | None:
+    """Return a record, or None if it is invalid. The result is cached, because a flooded record arrives on several links."""
+    message = wire.Member.FromString(data)
+    member = _decode(message) if message.state in _STATES else None
+    return member if member is not None and invalid_member_field(member, num_peers) is None else None
 
 
 def _encode(member: Member) -> wire.Member:
@@ -37,9 +64,14 @@ def _encode(member: Member) -> wire.Member:
         **{name: getattr(member, name) for name in _COMMON},
         state=wire.State.ValueType(member.state),
         broken_links=member.broken_links,
+        extra_links=member.extra_links,
         checkpoints=[wire.Checkpoint(round=round, samples_clock=clock) for round, clock in member.checkpoints],
+        is_copying=member.is_copying,
+        is_complete=member.is_complete,
+        stalled_edges=member.stalled_edges,
         proposal=wire.Proposal(**member.proposal._asdict()),
-        loop=None if member.loop == LoopProgress() else wire.LoopProgress(**member.loop._asdict()),
+        loop=None if member.loop == NO_LOOP else wire.LoopProgress(**member.loop._asdict()),
+        checksums=member.checksums,
         digest=_encode_digest(member.digest),
     )
 
@@ -53,22 +85,32 @@ def _encode_digest(digest: Digest) -> wire.Digest:
         closed_by=_shares(digest.closed_by),
         waits_for=digest.waits_for,
         further=digest.further,
+        history=digest.history,
         script=encode_script(digest.script),
         links=[wire.Digest.Link(**link._asdict()) for link in digest.links],
     )
 
 
 def _decode(member: wire.Member) -> Member:
-    loop = LoopProgress(*(getattr(member.loop, name) for name in LoopProgress._fields))
     return Member(
         **{name: getattr(member, name) for name in _COMMON},
         state=_STATES[member.state],
         broken_links=tuple(member.broken_links),
+        extra_links=tuple(member.extra_links),
         checkpoints=tuple(Checkpoint(own.round, own.samples_clock) for own in member.checkpoints),
+        is_copying=member.is_copying,
+        is_complete=member.is_complete,
+        stalled_edges=tuple(member.stalled_edges),
         proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
-        loop=loop._replace(rates=tuple(loop.rates)),
+        loop=_decode_loop(member.loop) if member.HasField("loop") else NO_LOOP,
+        checksums=tuple(member.checksums),
         digest=_decode_digest(member.digest),
     )
+
+
+def _decode_loop(message: wire.LoopProgress) -> LoopProgress:
+    loop = LoopProgress(*(getattr(message, name) for name in LoopProgress._fields))
+    return loop._replace(rates=tuple(loop.rates))
 
 
 def _decode_digest(digest: wire.Digest) -> Digest:
@@ -80,13 +122,14 @@ def _decode_digest(digest: wire.Digest) -> Digest:
         closed_by={share.peer: share.share for share in digest.closed_by},
         waits_for=tuple(digest.waits_for),
         further=dict(digest.further),
+        history=tuple(digest.history),
         script=decode_script(digest),
         links=tuple(map(decode_link, digest.links)),
     )
 
 
 def decode_link(link: wire.Digest.Link | wire.Neighbor) -> LinkStatus:
-    return LinkStatus(link.peer, link.route, link.forwarder, link.round_trip_seconds)
+    return LinkStatus(*(getattr(link, name) for name in LinkStatus._fields))
 
 
 def encode_script(script: ScriptStatus | None) -> wire.ScriptStatus | None:

@@ -320,23 +320,85 @@ class Closed(_message.Message):
 
     PEER_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """The peer that finished its batch or closed the round."""
     round: _builtins.int
     """The round."""
+    seconds: _builtins.float
+    """How long the batch took; 0 if that is unknown, or the batch is unfinished."""
     def __init__(
         self,
         *,
         peer: _builtins.int = ...,
         round: _builtins.int = ...,
+        seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "round", b"round", "seconds", b"seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Closed: _TypeAlias = Closed  # noqa: Y015
+
+@_typing.final
+class ClosedBatch(_message.Message):
+    """The newest CLOSED messages of several peers, for a neighbour that may have missed them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLOSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def closed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Closed]:
+        """At most one of each peer."""
+
+    def __init__(
+        self,
+        *,
+        closed: _abc.Iterable[Global___Closed] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClosedBatch: _TypeAlias = ClosedBatch  # noqa: Y015
+
+@_typing.final
+class Begin(_message.Message):
+    """The sender has opened this exchange. On a slow link, this message arrives long before the first frame."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUND_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    SENDER_ROUND_FIELD_NUMBER: _builtins.int
+    SENDS_FIELD_NUMBER: _builtins.int
+    round: _builtins.int
+    """Round of the exchange. Exchanges that outlive their round are numbered per link instead, from 2^61 on."""
+    phase: _builtins.int
+    """Phase of the exchange within the round."""
+    sender_round: _builtins.int
+    """The current round of the sender."""
+    sends: _builtins.bool
+    """Whether the sender's vector follows now, and not as a reply."""
+    def __init__(
+        self,
+        *,
+        round: _builtins.int = ...,
+        phase: _builtins.int = ...,
+        sender_round: _builtins.int = ...,
+        sends: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["phase", b"phase", "round", b"round", "sender_round", b"sender_round", "sends", b"sends"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Begin: _TypeAlias = Begin  # noqa: Y015
 
 @_typing.final
 class Vote(_message.Message):
@@ -346,19 +408,23 @@ class Vote(_message.Message):
 
     ROUND_FIELD_NUMBER: _builtins.int
     PHASE_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Round of the exchange."""
     phase: _builtins.int
     """Phase of the exchange within the round."""
+    weight: _builtins.float
+    """The mixing weight that the sender proposes for the edge, or 0 for none."""
     def __init__(
         self,
         *,
         round: _builtins.int = ...,
         phase: _builtins.int = ...,
+        weight: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["phase", b"phase", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["phase", b"phase", "round", b"round", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -419,6 +485,23 @@ class Ping(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Ping: _TypeAlias = Ping  # noqa: Y015
+
+@_typing.final
+class Release(_message.Message):
+    """The sender no longer needs this link. The receiver closes it if it does not need it either. See peer/grapevine/transport/release.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Release: _TypeAlias = Release  # noqa: Y015
 
 @_typing.final
 class Goodbye(_message.Message):
@@ -730,10 +813,14 @@ class Digest(_message.Message):
         ROUTE_FIELD_NUMBER: _builtins.int
         FORWARDER_FIELD_NUMBER: _builtins.int
         ROUND_TRIP_SECONDS_FIELD_NUMBER: _builtins.int
+        EXCHANGES_PER_SECOND_FIELD_NUMBER: _builtins.int
+        STALENESS_ROUNDS_FIELD_NUMBER: _builtins.int
         peer: _builtins.int
         route: _builtins.str
         forwarder: _builtins.str
         round_trip_seconds: _builtins.float
+        exchanges_per_second: _builtins.float
+        staleness_rounds: _builtins.float
         def __init__(
             self,
             *,
@@ -741,10 +828,12 @@ class Digest(_message.Message):
             route: _builtins.str = ...,
             forwarder: _builtins.str = ...,
             round_trip_seconds: _builtins.float = ...,
+            exchanges_per_second: _builtins.float = ...,
+            staleness_rounds: _builtins.float = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarder", b"forwarder", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "route", b"route"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["exchanges_per_second", b"exchanges_per_second", "forwarder", b"forwarder", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "route", b"route", "staleness_rounds", b"staleness_rounds"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -766,6 +855,7 @@ class Digest(_message.Message):
     WAITS_SECONDS_FIELD_NUMBER: _builtins.int
     ROUNDS_ALONE_FIELD_NUMBER: _builtins.int
     FURTHER_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     seconds: _builtins.float
@@ -815,6 +905,10 @@ class Digest(_message.Message):
         """Metrics without a field of their own (peer/grapevine/monitoring/report/figures.py). At most 32."""
 
     @_builtins.property
+    def history(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """While a page of a large cluster is open: the training loss at the ends of equal intervals of `seconds`. At most 64."""
+
+    @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Digest.Link]:
         """The links of the member, the worst ones first. At most 16."""
 
@@ -843,12 +937,13 @@ class Digest(_message.Message):
         waits_seconds: _builtins.float = ...,
         rounds_alone: _builtins.int = ...,
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        history: _abc.Iterable[_builtins.float] | None = ...,
         links: _abc.Iterable[Global___Digest.Link] | None = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_rounds", b"closed_rounds", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "history", b"history", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -936,15 +1031,22 @@ class Member(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
     BROKEN_LINKS_FIELD_NUMBER: _builtins.int
+    EXTRA_LINKS_FIELD_NUMBER: _builtins.int
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
     START_CLOCK_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    WATCH_FIELD_NUMBER: _builtins.int
+    CHECKSUMS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    IS_COPYING_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    STALLED_EDGES_FIELD_NUMBER: _builtins.int
     PROPOSAL_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
     LOOP_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
-    """The slot of the member, 0 <= slot < num_peers."""
+    """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
     """Greater than that of each process that held the slot before."""
     version: _builtins.int
@@ -959,6 +1061,14 @@ class Member(_message.Message):
     """The current round of the member. If it has left, the first round in which it does not take part."""
     start_clock: _builtins.int
     """The sample clock of the state with which the run began. For the new model of a script, a checksum of its weights."""
+    revision: _builtins.int
+    """The version of the latest urgent change."""
+    watch: _builtins.int
+    """Grows whenever the member asks for the statistics of all others; see peer/grapevine/members/watchers.py."""
+    is_copying: _builtins.bool
+    """Whether the member is copying a state, and the copy makes progress. Peers that wait for it do not time out meanwhile."""
+    is_complete: _builtins.bool
+    """Whether the member has left because its training reached a limit or its target."""
     age_seconds: _builtins.float
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
     machine: _builtins.str
@@ -968,12 +1078,26 @@ class Member(_message.Message):
         """Neighbours to which the member should have a link but has none."""
 
     @_builtins.property
+    def extra_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Peers to which the member has a link outside the original graph."""
+
+    @_builtins.property
     def checkpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Checkpoint]:
         """The checkpoints of the member, with one of which the run can begin. Empty after training has begun."""
 
     @_builtins.property
+    def checksums(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """None, or the 32 checksums of the member's table of records. They are not forwarded."""
+
+    @_builtins.property
     def digest(self) -> Global___Digest:
         """Statistics."""
+
+    @_builtins.property
+    def stalled_edges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The live neighbours with which the member has completed no exchange for half of the training.
+        Its own id means that it has mixed with nobody.
+        """
 
     @_builtins.property
     def proposal(self) -> Global___Proposal:
@@ -994,9 +1118,16 @@ class Member(_message.Message):
         address: _builtins.str = ...,
         round: _builtins.int = ...,
         broken_links: _abc.Iterable[_builtins.int] | None = ...,
+        extra_links: _abc.Iterable[_builtins.int] | None = ...,
         checkpoints: _abc.Iterable[Global___Checkpoint] | None = ...,
         start_clock: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        watch: _builtins.int = ...,
+        checksums: _abc.Iterable[_builtins.int] | None = ...,
         digest: Global___Digest | None = ...,
+        is_copying: _builtins.bool = ...,
+        is_complete: _builtins.bool = ...,
+        stalled_edges: _abc.Iterable[_builtins.int] | None = ...,
         proposal: Global___Proposal | None = ...,
         age_seconds: _builtins.float = ...,
         machine: _builtins.str = ...,
@@ -1004,7 +1135,7 @@ class Member(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "loop", b"loop", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "digest", b"digest", "incarnation", b"incarnation", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "round", b"round", "slot", b"slot", "start_clock", b"start_clock", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1220,13 +1351,16 @@ class ControlMessage(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
     CLOSED_FIELD_NUMBER: _builtins.int
+    CLOSED_BATCH_FIELD_NUMBER: _builtins.int
     VOTE_FIELD_NUMBER: _builtins.int
     ABORT_FIELD_NUMBER: _builtins.int
     PING_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     GOODBYE_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    BEGIN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
         """The first message."""
@@ -1238,11 +1372,15 @@ class ControlMessage(_message.Message):
     @_builtins.property
     def closed(self) -> Global___Closed: ...
     @_builtins.property
+    def closed_batch(self) -> Global___ClosedBatch: ...
+    @_builtins.property
     def vote(self) -> Global___Vote: ...
     @_builtins.property
     def abort(self) -> Global___Abort: ...
     @_builtins.property
     def ping(self) -> Global___Ping: ...
+    @_builtins.property
+    def release(self) -> Global___Release: ...
     @_builtins.property
     def members(self) -> Global___Members: ...
     @_builtins.property
@@ -1253,25 +1391,30 @@ class ControlMessage(_message.Message):
 
     @_builtins.property
     def part(self) -> Global___Part: ...
+    @_builtins.property
+    def begin(self) -> Global___Begin: ...
     def __init__(
         self,
         *,
         hello: Global___Hello | None = ...,
         verdict: Global___Verdict | None = ...,
         closed: Global___Closed | None = ...,
+        closed_batch: Global___ClosedBatch | None = ...,
         vote: Global___Vote | None = ...,
         abort: Global___Abort | None = ...,
         ping: Global___Ping | None = ...,
+        release: Global___Release | None = ...,
         members: Global___Members | None = ...,
         trace: Global___Trace | None = ...,
         goodbye: Global___Goodbye | None = ...,
         part: Global___Part | None = ...,
+        begin: Global___Begin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "body", b"body", "closed", b"closed", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "body", b"body", "closed", b"closed", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["hello", "verdict", "closed", "vote", "abort", "ping", "members", "trace", "goodbye", "part"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["hello", "verdict", "closed", "closed_batch", "vote", "abort", "ping", "release", "members", "trace", "goodbye", "part", "begin"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -1353,12 +1496,16 @@ class Invitation(_message.Message):
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
     IS_JOINING_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    NEW_SLOTS_FIELD_NUMBER: _builtins.int
+    GROWTH_OBSTACLE_FIELD_NUMBER: _builtins.int
     options: _builtins.str
     """The options of the run as a JSON object, without those that concern only one machine."""
     is_joining: _builtins.bool
     """Whether the peer itself still joins the run. Then only the options and the addresses are reliable."""
     release: _builtins.str
     """Version of Grapevine."""
+    growth_obstacle: _builtins.str
+    """Why the run can't grow, or empty."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"host:port" of each slot, empty if it is unknown."""
@@ -1375,6 +1522,10 @@ class Invitation(_message.Message):
     def lost_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Slots whose process has left or is lost, also if it still keeps its slot."""
 
+    @_builtins.property
+    def new_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The next ids by which the run can grow, for a new peer that gets no empty slot. The best one is first."""
+
     def __init__(
         self,
         *,
@@ -1385,10 +1536,12 @@ class Invitation(_message.Message):
         lost_slots: _abc.Iterable[_builtins.int] | None = ...,
         is_joining: _builtins.bool = ...,
         release: _builtins.str = ...,
+        new_slots: _abc.Iterable[_builtins.int] | None = ...,
+        growth_obstacle: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "machines", b"machines", "options", b"options", "release", b"release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "growth_obstacle", b"growth_obstacle", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "machines", b"machines", "new_slots", b"new_slots", "options", b"options", "release", b"release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1426,6 +1579,8 @@ class Neighbor(_message.Message):
     MESSAGES_BEHIND_FIELD_NUMBER: _builtins.int
     ROUTE_FIELD_NUMBER: _builtins.int
     FORWARDER_FIELD_NUMBER: _builtins.int
+    EXCHANGES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    STALENESS_ROUNDS_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the neighbour."""
     address: _builtins.str
@@ -1448,6 +1603,10 @@ class Neighbor(_message.Message):
     """The link to the neighbour: direct, forwarded, connecting or missing. Empty if the neighbour has never started, or has left."""
     forwarder: _builtins.str
     """What forwards the bytes of a forwarded link, such as "peer 0" or an address."""
+    exchanges_per_second: _builtins.float
+    """Recent rate of completed exchanges with the neighbour. NaN before the second one."""
+    staleness_rounds: _builtins.float
+    """Mean number of rounds by which these exchanges were late. NaN before the first one."""
     def __init__(
         self,
         *,
@@ -1462,10 +1621,12 @@ class Neighbor(_message.Message):
         messages_behind: _builtins.int | None = ...,
         route: _builtins.str = ...,
         forwarder: _builtins.str = ...,
+        exchanges_per_second: _builtins.float = ...,
+        staleness_rounds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind", "messages_behind", b"messages_behind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind", "address", b"address", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "data_plane", b"data_plane", "forwarder", b"forwarder", "messages_behind", b"messages_behind", "missed", b"missed", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "route", b"route", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind", "address", b"address", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "data_plane", b"data_plane", "exchanges_per_second", b"exchanges_per_second", "forwarder", b"forwarder", "messages_behind", b"messages_behind", "missed", b"missed", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "route", b"route", "staleness_rounds", b"staleness_rounds", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__messages_behind: _TypeAlias = _typing.Literal["messages_behind"]  # noqa: Y015
     _WhichOneofArgType__messages_behind: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind"]  # noqa: Y015
@@ -1517,8 +1678,29 @@ class StatusReply(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RoutesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PEER_FIELD_NUMBER: _builtins.int
     NUM_PEERS_FIELD_NUMBER: _builtins.int
+    NUM_ADDED_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
     ALGORITHM_FIELD_NUMBER: _builtins.int
     TOPOLOGY_FIELD_NUMBER: _builtins.int
@@ -1557,11 +1739,14 @@ class StatusReply(_message.Message):
     GAIN_REASON_FIELD_NUMBER: _builtins.int
     FORWARDED_PEERS_FIELD_NUMBER: _builtins.int
     ONLY_FORWARDS_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
     num_peers: _builtins.int
     """Number of peers of the cluster."""
+    num_added: _builtins.int
+    """The number of slots by which the run has grown beyond num_peers."""
     run: _builtins.str
     """Name of the training run."""
     algorithm: _builtins.str
@@ -1647,6 +1832,10 @@ class StatusReply(_message.Message):
         """The peers that can be reached through this process."""
 
     @_builtins.property
+    def routes(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """In a cluster with several groups of forwarders: an open route to each neighbour, by id."""
+
+    @_builtins.property
     def script(self) -> Global___ScriptStatus:
         """Only if the peer runs a script."""
 
@@ -1655,6 +1844,7 @@ class StatusReply(_message.Message):
         *,
         peer: _builtins.int = ...,
         num_peers: _builtins.int = ...,
+        num_added: _builtins.int = ...,
         run: _builtins.str = ...,
         algorithm: _builtins.str = ...,
         topology: _builtins.str = ...,
@@ -1693,11 +1883,12 @@ class StatusReply(_message.Message):
         gain_reason: _builtins.str = ...,
         forwarded_peers: _abc.Iterable[_builtins.int] | None = ...,
         only_forwards: _builtins.bool = ...,
+        routes: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015

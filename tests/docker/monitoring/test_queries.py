@@ -147,6 +147,9 @@ OTHER_LABELS = {
     "GrapevineRunSplit": {"run"},
     "GrapevinePeerRefused": {"run", "field"},
 }
+OF_EDGES = {
+    f"{board}.json: Exchange {title} (A)" for board in ("cluster", "peer") for title in ("rate", "staleness (rounds)")
+}
 #: Some panels have no data with some algorithms. These are the panels, by the name of the run. The dashboard of a single peer shows peer 0.
 #: In the run "async", this is the parameter server, which computes no gradients.
 WITHOUT_DATA = {
@@ -157,8 +160,8 @@ WITHOUT_DATA = {
         "peer.json: Trainer (A)",
         "laboratory.json: Activated matchings (A)",
     },
-    "shared": {"laboratory.json: Activated matchings (A)", "peer.json: Duration of exchanges (A)"},
-    "relay": {"laboratory.json: Activated matchings (A)", "peer.json: Duration of exchanges (A)"},
+    "shared": {*OF_EDGES, "laboratory.json: Activated matchings (A)", "peer.json: Duration of exchanges (A)"},
+    "relay": {*OF_EDGES, "laboratory.json: Activated matchings (A)", "peer.json: Duration of exchanges (A)"},
 }
 
 
@@ -270,7 +273,7 @@ def _variables(monitoring: Monitoring) -> Iterator[str]:
             expected = {
                 "run": ["gossip", "matcha"],
                 "peer": ["0", "1", "2", "3"],
-                "neighbor": ["1", "3"],
+                "neighbor": ["1", "2", "3"],  # the ring has closed around the killed peer
             }[parts[2]]
             if offered != expected:
                 yield f"{name}: ${variable['name']} offers {offered}"

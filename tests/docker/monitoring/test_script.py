@@ -30,6 +30,7 @@ pytestmark = [
 BUSY = "GrapevineLoopLag|GrapevineStraggler"
 QUERIES = list(queries("script.json", boards()["script.json"]))
 OF_SITES = [each for each in QUERIES if "site" in each.labels]
+OF_EDGES = [each for each in QUERIES if each.where.startswith("script.json: Exchange ")]
 
 
 def wait_for_alerts(prometheus: Prometheus, *expected: str) -> None:
@@ -40,6 +41,7 @@ def wait_for_alerts(prometheus: Prometheus, *expected: str) -> None:
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.nightly
 def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     port, address = free_block(4), free_address()
@@ -67,7 +69,7 @@ def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path
         wait_for_alerts(prometheus)
 
         def problems() -> list[str]:
-            every = [each for each in QUERIES if each not in OF_SITES]
+            every = [each for each in QUERIES if each not in OF_SITES + OF_EDGES]
             return [
                 text for each in every for text in query_problems(monitoring, each, with_variables(each.expr, values))
             ]
@@ -91,6 +93,10 @@ def test_alert_panels_and_summary_show_a_restarted_site_and_one_that_never_joins
         (first := start(0)).wait_for("waiting until 2")
         (second := start(1)).wait_for(STEP, count=20)
         wait_for_sites(alert, "2")
+        assert len(OF_EDGES) == 2
+        for each in OF_EDGES:
+            values = {**VALUES, **prometheus.instant(alert)[0]["metric"]}
+            prometheus.wait_until(f"({with_variables(each.expr, values)}) >= 0", bool)
         second.kill()
         wait_for_sites(alert, "1", "2")
         assert len(OF_SITES) == 3

@@ -149,6 +149,7 @@ def test_a_host_that_never_joins_gives_an_error_and_the_model(lab: Lab) -> None:
     assert (lab.project / "model-0.pt").exists()
 
 
+@pytest.mark.nightly
 def test_a_warning_signal_without_a_handler_ends_the_command(lab: Lab) -> None:
     lab.start_sshd()
     run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
@@ -198,6 +199,7 @@ def test_the_results_arrive_if_the_writer_of_a_shared_folder_never_joins(
     assert "exit code" not in done.err
 
 
+@pytest.mark.nightly
 def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     words = ["two words", 'it\'s "quoted"', "$HOME;*", "", "é\n"]
@@ -220,6 +222,7 @@ def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Ex
 
 
 @pytest.mark.parametrize("sign", [signal.SIGUSR1, signal.SIGTERM])
+@pytest.mark.nightly
 def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(
     sign: signal.Signals, lab: Lab, expected: Expected
 ) -> None:
@@ -242,6 +245,7 @@ def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(
 
 
 @new_interpreters
+@pytest.mark.nightly
 def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     (lab.home("bob") / "env/bin").mkdir(parents=True)
@@ -253,6 +257,7 @@ def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: E
     assert re.search("bob is excluded from the run: its .*env/bin/python lacks Grapevine .*; add --install", done.err)
 
 
+@pytest.mark.nightly
 def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     (lab.home("carol") / "modules").mkdir()
@@ -303,6 +308,7 @@ def test_sites_that_accept_only_ssh_survive_dropped_connections(lab: Lab) -> Non
 
 
 @needs_iptables
+@pytest.mark.nightly
 def test_without_port_forwarding_one_host_must_be_reachable_at_its_host_name(lab: Lab, expected: Expected) -> None:
     lab.start_sshd(settings="AllowTcpForwarding no")
     lab.accept_only_ssh("alice", "bob")
@@ -321,6 +327,7 @@ def test_without_port_forwarding_one_host_must_be_reachable_at_its_host_name(lab
     assert "2 peers: " in done.err
 
 
+@pytest.mark.nightly
 def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:
     lab.start_sshd()
     done = lab.start(f"{RUN} --min-peers 3 train.py --fails").finish(1)
@@ -334,6 +341,7 @@ def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:
     ("line", "error", "options"),
     [("open('data/rows.csv')", "FileNotFoundError", ""), ("typo", "NameError", "--algorithm dpsgd")],
 )
+@pytest.mark.nightly
 def test_an_error_in_the_first_line_appears_once_and_no_host_starts_again(
     line: str, error: str, options: str, lab: Lab
 ) -> None:
@@ -345,6 +353,7 @@ def test_an_error_in_the_first_line_appears_once_and_no_host_starts_again(
     assert not lab.leftovers()
 
 
+@pytest.mark.nightly
 def test_the_loss_of_the_first_host_causes_a_line_and_another_page(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
@@ -359,6 +368,7 @@ def test_the_loss_of_the_first_host_causes_a_line_and_another_page(lab: Lab, exp
     expected.check(run.finish(), lab.project)
 
 
+@pytest.mark.nightly
 def test_failures_of_jump_hosts_and_another_version_are_named(lab: Lab) -> None:
     lab.start_sshd()
     routes = {
@@ -381,6 +391,7 @@ def test_failures_of_jump_hosts_and_another_version_are_named(lab: Lab) -> None:
     assert "carol:22 is excluded from the run: it has Grapevine 0.0.7, but the local host has" in run.err
 
 
+@pytest.mark.nightly
 def test_results_that_cannot_be_written_here_stay_on_the_host(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     (lab.project / ".gitignore").write_text("out\n")
@@ -392,6 +403,7 @@ def test_results_that_cannot_be_written_here_stay_on_the_host(lab: Lab, expected
 
 @pytest.mark.parametrize("end", ["ctrl-C", "kill", "cut"])
 @new_interpreters
+@pytest.mark.nightly
 def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
     lab.start_sshd()
     run = lab.start(
@@ -412,6 +424,7 @@ def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
 
 
 @new_interpreters
+@pytest.mark.nightly
 def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab: Lab) -> None:
     """The script writes empty checkpoints itself, so that the test sees where each one travels."""
     lab.start_sshd()
@@ -448,6 +461,7 @@ def test_the_slurm_command_of_the_guide_has_the_result_of_python(lab: Lab, expec
 
 
 @needs_slurm
+@pytest.mark.nightly
 def test_a_batch_job_with_several_tasks_on_a_node(lab: Lab, expected: Expected) -> None:
     lab.start_slurm()
     job = "sbatch --wait --nodes 2 --ntasks 3 -o ../out -e ../err --wrap 'srun grapevine run train.py --epochs 3' >/dev/null"
@@ -458,6 +472,7 @@ def test_a_batch_job_with_several_tasks_on_a_node(lab: Lab, expected: Expected) 
 
 @needs_slurm
 @pytest.mark.parametrize("shell", ["salloc -N3", "srun -N3 --pty sh"])
+@pytest.mark.nightly
 def test_only_srun_in_an_interactive_shell_makes_a_cluster(shell: str, lab: Lab, expected: Expected) -> None:
     lab.start_slurm()
     (lab.project.parent / "typed").write_text(
@@ -473,6 +488,7 @@ def test_only_srun_in_an_interactive_shell_makes_a_cluster(shell: str, lab: Lab,
 
 @pytest.mark.parametrize("place", [pytest.param("slurm", marks=needs_slurm), "ssh"])
 @new_interpreters
+@pytest.mark.nightly
 def test_a_warning_reaches_each_script_once(place: str, lab: Lab, expected: Expected) -> None:
     def counts(text: str) -> list[int]:
         return [log.read_text().count(text) for log in (lab.project.parent / "logs").rglob("*.log")]
@@ -492,6 +508,7 @@ def test_a_warning_reaches_each_script_once(place: str, lab: Lab, expected: Expe
 
 
 @needs_slurm
+@pytest.mark.nightly
 def test_a_batch_job_with_no_kill_survives_a_node(lab: Lab, expected: Expected) -> None:
     lab.start_slurm()
     step = f"srun --no-kill grapevine run train.py --epochs 3 --until {lab.folder}/go"
@@ -507,6 +524,7 @@ def test_a_batch_job_with_no_kill_survives_a_node(lab: Lab, expected: Expected) 
 
 
 @needs_slurm
+@pytest.mark.nightly
 def test_a_script_that_fails_at_once_frees_its_nodes(lab: Lab) -> None:
     lab.start_slurm()
     done = lab.start("srun --nodes 2 grapevine run train.py --needs rare").finish(1)

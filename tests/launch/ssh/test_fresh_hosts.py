@@ -19,7 +19,7 @@ from grapevine.launch.ssh.install.plan import make_plan
 from tests.launch.ssh.lab import NAMES, ROOT, Expected, Lab, guide_commands, laboratory
 
 pytestmark = [
-    pytest.mark.scripts,
+    pytest.mark.nightly,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not slow_links.is_possible(), reason="needs root and iproute2"),
     pytest.mark.skipif(not Path("/usr/sbin/sshd").exists(), reason="needs the server of OpenSSH"),

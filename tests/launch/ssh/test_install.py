@@ -106,6 +106,7 @@ def values(python: str, *modules: str) -> list[str]:
     return output(python, "-Ic", f"for name in {modules}: print(__import__(name).value)")
 
 
+@pytest.mark.nightly
 async def test_hosts_with_one_home_install_once_and_a_changed_source_needs_no_index(world: World) -> None:
     (first,) = {*await asyncio.gather(*(world.install() for _ in range(3)))}
     assert world.count("installing") == 1
@@ -121,6 +122,7 @@ async def test_hosts_with_one_home_install_once_and_a_changed_source_needs_no_in
     assert {path.name for path in world.home.glob("*/*")} == {"pip", "grapevine-environments"}
 
 
+@pytest.mark.nightly
 async def test_a_changed_environment_installs_only_the_difference(world: World) -> None:
     world.add("rare", "1")
     world.publish("rare", "1")
@@ -182,6 +184,7 @@ async def test_another_build_gets_its_own_dependencies(world: World) -> None:
     assert values(await world.install(), "flame", "toolkit", "runtime") == ["7", "13", "13"]
 
 
+@pytest.mark.nightly
 async def test_an_editable_project_stays_the_code_of_the_user(world: World, tmp_path: Path) -> None:
     world.add_editable("project", Path.cwd())
     source = write(Path.cwd() / "src/mine.py", "value = __file__")
@@ -191,6 +194,7 @@ async def test_an_editable_project_stays_the_code_of_the_user(world: World, tmp_
     assert output("env", f"{ROOT}={tmp_path}/copy", python, "-Ic", "import mine; print(mine.value)") == [str(copy)]
 
 
+@pytest.mark.nightly
 async def test_a_package_that_fails_is_named_and_tried_again(world: World) -> None:
     world.add("rare", "1")
     write(world.index / "heavy-1-py3-none-any.whl", "damaged")
@@ -206,6 +210,7 @@ async def test_a_package_that_fails_is_named_and_tried_again(world: World) -> No
 
 
 @pytest.mark.parametrize("end", ["ctrl-C", "crash"])
+@pytest.mark.nightly
 async def test_an_interrupted_installation_is_not_used(end: str, world: World, tmp_path: Path) -> None:
     """The build of a package reports its process group, which is that of pip, and then hangs."""
     world.add("slow", "1")
@@ -233,6 +238,7 @@ async def test_an_interrupted_installation_is_not_used(end: str, world: World, t
     assert not [*world.home.rglob("*.tmp")]
 
 
+@pytest.mark.nightly
 async def test_a_requirements_file_brings_what_it_names(world: World, tmp_path: Path) -> None:
     world.add("unwanted", "1")
     world.publish("rare", "3")
@@ -257,6 +263,7 @@ async def test_a_requirements_file_brings_what_it_names(world: World, tmp_path: 
         await world.install("-r requirements.txt")
 
 
+@pytest.mark.nightly
 async def test_an_old_python_and_a_cache_without_room_are_named(world: World, tmp_path: Path) -> None:
     old = write(tmp_path / "old", '#!/bin/sh\n[ "$1" = -V ] && echo Python 3.9.2')
     with pytest.raises(Unusable, match=r"old is Python 3\.9\.2; install Python 3\.11 or newer"):

@@ -88,6 +88,9 @@ def test_the_page_of_a_real_cluster(browser: Browser, tmp_path: Path) -> None:
         expect(page.locator("#links tr")).to_have_count(2)
         expect(page.locator("#links td").first).to_have_text(re.compile(r"^[\d.]+ ms$"), timeout=TIMEOUT_MS)
         expect(page.locator("#links td").nth(1)).to_have_text(re.compile(r"^[\d.]+ [kM]B/s$"), timeout=TIMEOUT_MS)
+        expect(page.locator("#links [data-label='exchange rate']:visible")).to_have_text(
+            [re.compile(r"^[\d.]+/s$")] * 2, timeout=TIMEOUT_MS
+        )
         before = page.locator("#peer-2 td").nth(1).inner_text()
         expect(page.locator("#peer-2 td").nth(1)).not_to_have_text(before, timeout=TIMEOUT_MS)
 
@@ -294,6 +297,24 @@ def test_the_graph_shows_the_route_of_each_link(browser: Browser) -> None:
             "peers 1 and 2: forwarded through peer 0, round trip 42 ms"
         )
         expect(page.locator("#topology .edge.lost")).to_have_text("peers 1 and 3: missing")
-        expect(page.locator("#round-trips text")).to_have_text(["20 ms", "42 ms"])
+        expect(page.locator("#edge-labels text")).to_have_text(["20 ms", "42 ms"])
         expect(page.locator("#warnings")).to_contain_text("Missing link between peers 1 and 3.")
+        expect(page.get_by_text("staleness (rounds)")).to_be_hidden()
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_graph_shows_the_exchange_rate_and_the_staleness_of_each_edge(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0
+    links = LinkStatus(0, "direct", "", 0.02, 2.5, 0.0), LinkStatus(2, "direct", "", 0.04, 0.05, 49.0)
+    receive_records(monitor, member(1, version=11, links=links))
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#topology .late")).to_have_text(
+            "peers 1 and 2: direct, round trip 40 ms, exchange rate 3/min, 49 rounds late"
+        )
+        expect(page.locator("#edge-labels text")).to_have_text(["20 ms", "2.5/s", "40 ms", "3/min", "49 rounds late"])
+        expect(page.locator("#warnings")).to_be_hidden()
         page.close()

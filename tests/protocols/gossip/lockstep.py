@@ -180,6 +180,7 @@ class LockstepHost:
             return View(0, tuple(range(len(self.peers))))
         assert isinstance(step, Exchange | Gather | Both), "only algorithms without common rounds use these effects"
         exchange = step.exchange if isinstance(step, Both) else step
+        assert isinstance(exchange, Exchange | Gather), "this host carries no exchanges"
         inbox = (
             self._gather_answer(current_round, i, exchange)
             if isinstance(exchange, Gather)

@@ -123,8 +123,8 @@ class QueueSender:
     cluster: Cluster
     peer: int
 
-    def send_closed(self, peer: int, closed: Closed) -> bool:
-        return self._send(peer, closed)
+    def send_closed(self, peer: int, *closed: Closed) -> bool:
+        return all(self._send(peer, each) for each in closed)
 
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
         return self._send(peer, members)
@@ -139,7 +139,7 @@ class QueueSender:
 class NullSender:
     """The `Sender` of a peer without connections. It can't send any message."""
 
-    def send_closed(self, peer: int, closed: Closed) -> bool:
+    def send_closed(self, peer: int, *closed: Closed) -> bool:
         return False
 
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
@@ -244,8 +244,8 @@ class RecordingSender(NullSender):
     def __init__(self) -> None:
         self.closed: list[tuple[int, Closed]] = []
 
-    def send_closed(self, peer: int, closed: Closed) -> bool:
-        self.closed.append((peer, closed))
+    def send_closed(self, peer: int, *closed: Closed) -> bool:
+        self.closed += [(peer, each) for each in closed]
         return True
 
 

@@ -41,6 +41,8 @@ class FakeExchange:
     lost: str = ""
     ended_at: float = math.inf
     cancelled: str = ""
+    progress_at: float = -math.inf
+    weights: tuple[float, float] = (1 / 3, 1 / 3)
 
     def reply(self, vector: Tensor) -> None:
         raise AssertionError("dpsgd sends no replies")

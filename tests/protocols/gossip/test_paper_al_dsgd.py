@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from grapevine.options.config import MAX_PEERS
 from grapevine.protocols.gossip.algorithm import Algorithm, RoundGenerator, Update
 from grapevine.protocols.gossip.algorithms.al_dsgd import ALDSGD, NUM_GRAPHS
 from grapevine.protocols.gossip.algorithms.dpsgd import DPSGD
@@ -109,7 +110,9 @@ class WrongHeader(ALDSGD):
             answer = yield step
 
 
-@pytest.mark.parametrize("header", [(math.nan, 1.0), (-math.inf, 1.0), (0.1, 0.0), (0.1, 99.0), (0.1, math.nan)])
+@pytest.mark.parametrize(
+    "header", [(math.nan, 1.0), (-math.inf, 1.0), (0.1, 0.0), (0.1, float(MAX_PEERS)), (0.1, math.nan)]
+)
 def test_with_an_invalid_header_both_ends_drop_the_exchange(
     header: tuple[float, float], monkeypatch: pytest.MonkeyPatch
 ) -> None:

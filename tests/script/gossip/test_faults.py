@@ -84,6 +84,8 @@ def test_the_others_continue_while_a_machine_is_paused(options: str, machine: St
     sites[0].wait_for_more(STEP, 50)
     os.killpg(sites[1].pid, signal.SIGCONT)
     sites[1].wait_for_more(STEP, 50)
+    if "own" in options:  # these steps may all have been skipped, and a run must not end before each site has caught up
+        sites[1].wait_for_more(" samples 16$", 20)
     check_same_model(finish(sites, tmp_path), error=0.5)
 
 
@@ -185,3 +187,30 @@ def test_a_script_that_ends_before_the_step_of_its_checkpoint_fails(machine: Sta
     output = machine("run", *QUIET, "--local", "2", *options.split(), TRAIN, "epochs=1").finish(ExitCode.CONFIG)
     assert output.count("ended after 10 steps, but the run is at step 30") == 1
     check_same_model(run_local(machine, tmp_path, 2, options))
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd", pytest.param("ring-all-reduce", marks=RARE)])
+def test_a_cluster_grows_beyond_its_first_peers(algorithm: str, machine: Start, tmp_path: Path) -> None:
+    words = ["--join", free_address(), "--peers", "2", "--algorithm", algorithm]
+    sites = [start_site(machine, tmp_path, site, words) for site in range(2)]
+    sites[0].wait_for(STEP, count=20)
+    added = start_site(machine, tmp_path, 2, words)
+    added.wait_for(STEP, count=int(added.wait_for(r"(?<=the run is at step )\d+")) + 20)
+    check_same_model(finish([*sites, added], tmp_path), error=0.5)
+    assert "as peer 2" in added.output
+
+
+@RARE
+@pytest.mark.nightly
+def test_a_gradient_ring_closes_around_two_adjacent_losses(machine: Start, tmp_path: Path) -> None:
+    words = ["--join", free_address(), "--peers", "6", "--algorithm", "ring-all-reduce"]
+    sites = [start_site(machine, tmp_path, site, words) for site in range(6)]
+    for each in sites:
+        each.wait_for(STEP, count=20)
+    lost = [each for each in sites if re.search(r"as peer [23]\b", each.output)]
+    assert len(lost) == 2
+    for each in lost:
+        each.kill()
+        sites.remove(each)
+    sites[0].wait_for_more(STEP, 40)
+    check_same_model(finish(sites, tmp_path), error=0.5)

@@ -21,6 +21,7 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.gradient_mixing import exchanges_gradients
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.compression import FP32
+from tests.daemon.allocations import Allocations
 from tests.script.gossip.runs import run_local
 from tests.script.machines import Start
 
@@ -153,6 +154,18 @@ def test_an_invalid_gradient_is_refused(value: float, weight: float) -> None:
     gradients = NeighborGradients([1, 1], FP32, reuses=False)
     assert not gradients.receive(0, 1, 0.5, payload(value, weight))
     assert mixed(gradients) == OWN
+
+
+def test_rounds_with_changing_neighbors_allocate_no_gradient() -> None:
+    gradients, own, counts = NeighborGradients([1000], FP32, reuses=False), torch.zeros(1000), []
+    for round in range(5):
+        with (allocations := Allocations(own.nbytes)):
+            gradients.add([own.fill_(round)], [PRESENT], 1.0)
+            assert gradients.receive(round, round, 0.5, gradients.exchange(round, [round]).send[round])
+            gradients.mix_([own.zero_()], [PRESENT], 1.0)
+        assert set(own.tolist()) == {round / 2}
+        counts.append(len(allocations.functions))
+    assert counts == [2, 0, 0, 0, 0]
 
 
 def decision(kind: Any, **options: object) -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.daemon.mean_model import PREFIX
+from grapevine.daemon.piece_streams import PREFIX
 from grapevine.transport.handshake import parse_control
 from tests.ports import free_address
 from tests.script.gossip.runs import QUIET, RECORDING, recorded

@@ -58,8 +58,8 @@ def save(steps: dict[str, int], *, is_skipping: bool) -> ModelFiles:
         Path(name).parent.mkdir(exist_ok=True)
         with files.active(), open(name, "wb") as file:
             file.write(b"\0skipped" if is_skipping else b"\0step %d" % step)
-        if not is_skipping:
-            os.utime(name, (time.time() - 60,) * 2)
+        # The clock of the file system lags by some milliseconds, so a new file could look older than `files`.
+        os.utime(name, (time.time() - (0 if is_skipping else 60),) * 2)
     return files
 
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from tests.script.shared_batches.two_processes import STEPS, Machine, Share, batches, check, make_model, train
 
-pytestmark = [pytest.mark.slow, pytest.mark.scripts]
+pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
 
 def train_with_accelerate(machine: Machine) -> list[Tensor]:

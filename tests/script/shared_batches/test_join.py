@@ -84,7 +84,7 @@ def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -
     assert second.is_running
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_a_machine_with_another_model_is_refused(start: Start) -> None:
     address = free_address()
@@ -146,7 +146,7 @@ print("weights", len(batch), model.weight.item())
 """
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(JOIN + OPTIONS)

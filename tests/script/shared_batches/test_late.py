@@ -57,7 +57,7 @@ print(f"end {best:.5f} {sum(p.sum().item() for p in kept.values()):.5f}")
 """
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_a_machine_that_starts_late_reaches_its_last_line(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     words = [*QUIET, "--join", free_address(), "train.py", "0.5"]
@@ -99,7 +99,7 @@ torch.save(model.state_dict(), "model.pt")
 """
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_the_only_process_that_writes_reaches_its_last_line_although_it_has_missed_steps(
     machine: Start, tmp_path: Path
 ) -> None:

@@ -153,13 +153,13 @@ def test_a_script_with_an_optimizer_that_is_refused_continues_alone(machine: Sta
     assert "last line" in output.splitlines()
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 def test_two_copies_can_write_to_the_same_new_folder(machine: Start, tmp_path: Path) -> None:
     start_two(machine, tmp_path, SHORT, "--log-dir", "logs").finish()
     assert len((tmp_path / "results" / "log.csv").read_text().splitlines()) == 1
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, machine: Start, tmp_path: Path) -> None:
     """A terminal sends the signal to all processes, and other programs only to the first one."""
@@ -170,7 +170,7 @@ def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, machine: Start, tmp_pa
     assert "Traceback" not in output
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_ctrl_c_ends_all_copies_if_the_shell_has_ignored_it(tmp_path: Path) -> None:
     """Development environments, containers and `kill -INT` send the signal to one process. Shells ignore it for commands with `&`."""
@@ -191,7 +191,7 @@ def test_ctrl_c_ends_all_copies_if_the_shell_has_ignored_it(tmp_path: Path) -> N
     assert "ended with exit code" not in errors
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_a_machine_that_waits_for_the_first_one_ends_at_once(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(ENDLESS)
@@ -204,7 +204,7 @@ def test_a_machine_that_waits_for_the_first_one_ends_at_once(machine: Start, tmp
         waiting.finish(128 + signal.SIGTERM)
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 @pytest.mark.processes
 async def test_machines_meet_at_the_address_of_a_router(machine: Start, tmp_path: Path) -> None:
     """A router passes the connections to its own port on to the first machine, which listens at another port."""
@@ -223,7 +223,7 @@ async def test_machines_meet_at_the_address_of_a_router(machine: Start, tmp_path
         await router.stop()
 
 
-@pytest.mark.scripts
+@pytest.mark.nightly
 async def test_machines_that_start_at_the_same_time_get_different_slots(machine: Start, tmp_path: Path) -> None:
     address = free_address()
     start_two(machine, tmp_path, ENDLESS, "--join", address).wait_for("connected to one other peer")

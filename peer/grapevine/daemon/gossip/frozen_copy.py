@@ -19,6 +19,7 @@ from torch import Tensor
 from grapevine.channel.gossip import FrozenWeight, FrozenWeightsFile, PhaseModel
 from grapevine.channel.shared_memory import make_file, remove_file, take_vector
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.copying import copying_from
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, ListFrozen, Request, SendFrozen, as_reply
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -99,7 +100,7 @@ class FrozenCopy:
                 piece, num_bytes = {}, 0
 
     async def _ask(self, peer: int, request: Request, most: int) -> bytearray:
-        async with self._control.transport.donor(self._control.neighbors.addresses[peer], peer) as donor:
+        async with copying_from(self._control, peer) as donor:
             return await donor.ask_script(REQUESTS.encode(request), most, self._timeout)
 
     async def answer(self, request: ListFrozen | SendFrozen) -> Tensor | None:

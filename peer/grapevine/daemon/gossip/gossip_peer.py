@@ -12,6 +12,7 @@ from typing import Final
 
 from torch import Tensor
 
+from grapevine.assembly.elasticity import schedule_of_peer
 from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
 from grapevine.channel.gossip import PhaseModel
 from grapevine.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
@@ -113,7 +114,8 @@ class GossipPeer(Peer):
             self._trainer = NeighborTrainer(vector, model, config, notify)
         else:
             self._trainer = GradientTrainer(vector, model, notify)
-        trainer, schedule, closing = self._trainer, make_schedule(config), make_policy(config, peer)
+        trainer, closing = self._trainer, make_policy(config, peer)
+        schedule = schedule_of_peer(config, make_schedule(config), peer)
         algorithm = make_algorithm(config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params)
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)

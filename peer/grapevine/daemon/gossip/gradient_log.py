@@ -14,12 +14,14 @@ from torch import Tensor
 
 from grapevine.allreduce.pending import SlotGradients
 from grapevine.channel.gossip import SumKey
-from grapevine.protocols.gossip.algorithm import is_finite
+from grapevine.protocols.gossip.algorithm import is_finite, zeros
 
 #: The key (step, AFTER) sorts after all reduced gradients of that step.
 AFTER: Final = 1 << 20
 #: The log keeps at most MAX_SUMS gradients. Their total size is limited to MAX_MODELS models or MIN_ELEMENTS, whichever is larger.
 MAX_SUMS, MAX_MODELS, MIN_ELEMENTS = 64, 6, 1 << 23
+#: The log keeps one unused vector for each of this many sizes. Each optimizer of a script has its own size.
+MAX_SPARE: Final = 4
 
 
 class Entry(NamedTuple):
@@ -71,7 +73,16 @@ class SumLog:
         self._limit = max(MAX_MODELS * num_elements, MIN_ELEMENTS)
         self.since_saved: list[Any] | None = None
         self.frozen_at = 0
+        self._vectors: list[Tensor] = []
         self.begin((0, AFTER), [])
+
+    def memory(self, size: int) -> Tensor:
+        """Return a vector [size] for the values of the next entry. If possible, it is that of a dropped entry."""
+        used = {id(each.mean.values) for each in (*self._entries, *self._saved)}
+        spare = {len(each): each for each in self._vectors if id(each) not in used}
+        vector = spare.pop(size) if size in spare else zeros(size)
+        self._vectors = [*[*spare.values()][-MAX_SPARE:], *(each for each in self._vectors if id(each) in used), vector]
+        return vector
 
     def begin(self, key: SumKey, entries: list[Entry]) -> None:
         """Reset the log for a script whose state includes all gradients up to `key`. `entries` are the later ones."""

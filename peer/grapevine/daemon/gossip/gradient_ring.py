@@ -128,6 +128,7 @@ class GradientRing(RingAllReduce):
         self._stride = 1.0  # from the script's last `GradientReady`
         self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
         self._view, self._num_sums = View(-1, ()), 0
+        self._staged = zeros(0)  # the weighted gradients, with room for the values that are all-reduced with them
         self._ring, self._codec = lru_cache(4 * NUM_KEPT)(self._make_ring), lru_cache(NUM_KEPT)(self._make_codec)
 
     @property
@@ -168,7 +169,7 @@ class GradientRing(RingAllReduce):
             if not 0 <= (length := int(waiting[chosen].length)) <= MAX_SETTINGS or not slots:
                 raise RoundBroken(chosen, "corrupt")
             text = request[0].settings.encode() if request and chosen == self.state.peer else bytes(length)
-            own = self._pending.take(slots)
+            own = self._pending.take(slots, self._log.memory(sum(self._pending.sizes[slot] for slot in slots)))
             try:
                 mean, settings = yield from self._average(own, text)
             except RoundBroken:
@@ -196,7 +197,7 @@ class GradientRing(RingAllReduce):
         own = torch.tensor([*header[:-1], *header.marks]).nan_to_num_().clamp_(-1e30, 1e30)
         rows = zeros(len(members) * len(own)).view(len(members), -1)
         rows[members.index(self.state.peer)] = own
-        rows, wanted, count = yield from self._sum([rows, wanted, torch.tensor([float(num_samples)])])
+        yield from self._sum([rows, wanted, count := torch.tensor([float(num_samples)])])
         headers = [_Header._make([*row[:-NUM_MARKS], row[-NUM_MARKS:]]) for row in rows.tolist()]
         return dict(zip(members, headers, strict=True)), wanted.nonzero()[:, 0].tolist(), int(count)
 
@@ -215,13 +216,12 @@ class GradientRing(RingAllReduce):
 
         A site with the stride k has a batch in every k-th round, but adds 1/k of its samples to the divisor in each round. So a sample
         has the same weight whichever other sites contribute to its round.
+
+        The mean replaces `own.values`. They are unchanged if the all-reduce fails.
         """
-        values, weights = own.values.clone(), own.weights if self.state.weighting == "samples" else own.weights.sign()
-        parts = self._pending.parts(own.slots, values)
-        for part, weight in zip(parts, weights.tolist(), strict=True):
-            if weight != 1:
-                part.mul_(weight)
-        gradients, buffers = values[: len(values) - len(parts[-1])], parts[-1]
+        weights = own.weights if self.state.weighting == "samples" else own.weights.sign()
+        parts = self._pending.parts(own.slots, own.values)
+        sizes, buffers = [*map(len, parts[:-1])], parts[-1] * weights[-1]
         stride = self._stride if self.state.weighting == "samples" else 1.0
         strides = zeros(len(self._view.members))
         strides[self._view.members.index(self.state.peer)] = stride * bool(weights.any())
@@ -234,23 +234,28 @@ class GradientRing(RingAllReduce):
             torch.tensor([*text], dtype=torch.float32),
             buffers,
         ]
+        if len(self._staged) < (size := self._padded(sum(sizes) + sum(map(len, exact)))):
+            self._staged = zeros(size)
+        gradients = self._staged[: sum(sizes)]
+        for part, weight, out in zip(parts, weights.tolist(), gradients.split_with_sizes(sizes), strict=False):
+            torch.mul(part, weight, out=out)
         if self._ratio and len(self._view.members) > 1:
-            yield from self._sum_factors(own.slots[:-1], parts[:-1], exact)
+            yield from self._sum_factors(own.slots[:-1], gradients.split_with_sizes(sizes), exact)
         elif self.state.wire.name.kind == "fp32":
-            yield from self._sum([gradients, *exact])
+            gradients = yield from self._sum(exact, num_staged=len(gradients))
         else:
-            yield from self._sum([gradients], self.state.wire)
+            gradients = yield from self._sum([], self.state.wire, num_staged=len(gradients))
             yield from self._sum(exact)
         weights, strides, samples, present, letters, _ = exact
         # Without the largest site, the next one takes its place. Otherwise its gradient would be multiplied by its stride.
         weights *= min((each for each in strides.tolist() if each >= 1), default=1.0)
         if strides.max() > 1:
             weights = weights.maximum(weights.sign() * samples / MAX_SCALE)
-        for part, weight in zip(parts, weights.tolist(), strict=True):
-            part.mul_(1 / weight if weight > 0 else 0.0)
-        return SlotGradients(own.slots, values, weights, present), bytes(letters.byte().tolist()).decode(
-            errors="replace"
-        )
+        for total, weight, out in zip(
+            (*gradients.split_with_sizes(sizes), buffers), weights.tolist(), parts, strict=True
+        ):
+            torch.mul(total, 1 / weight if weight > 0 else 0.0, out=out)
+        return own._replace(weights=weights, present=present), bytes(letters.byte().tolist()).decode(errors="replace")
 
     def _sum_factors(self, slots: list[int], parts: Sequence[Tensor], exact: list[Tensor]) -> Effects[None]:
         codec = self._codec(tuple(slots))
@@ -265,18 +270,28 @@ class GradientRing(RingAllReduce):
         yield from self._sum([second[cut:], *exact])
         codec.read_second(second, tensors, is_finite=True)
 
-    def _sum(self, tensors: list[Tensor], wire: WireFormat = FP32) -> Effects[list[Tensor]]:
-        """All-reduce tensors in place over the ring, and return them."""
-        if size := sum(sizes := [each.numel() for each in tensors]):
-            # Pad so that each shard starts at a block boundary, allowing for the count that the ring appends. The padding also lets
-            # settings of a slightly different length reuse the buffers.
-            padding = -(size + 1) % (FINE_BLOCK * len(self._view.members))
-            vector = torch.cat([*(each.view(-1) for each in tensors), zeros(padding)])
-            self._num_sums += 1
-            total, _ = yield from self._ring(len(vector), wire).attempt(self._view, vector, 0, self._num_sums - 1)
-            for each, part in zip(tensors, total[:size].split_with_sizes(sizes), strict=True):
-                each.view(-1).copy_(part)
-        return tensors
+    def _sum(self, tensors: list[Tensor], wire: WireFormat = FP32, num_staged: int = 0) -> Effects[Tensor]:
+        """All-reduce small tensors in place over the ring, together with the first `num_staged` elements of `_staged`.
+
+        Returns:
+            The sum of these elements, in memory of the ring.
+        """
+        if not (size := num_staged + sum(sizes := [each.numel() for each in tensors])):
+            return zeros(0)
+        vector = self._staged[: self._padded(size)] if num_staged else zeros(self._padded(size))
+        torch.cat([*(each.view(-1) for each in tensors), zeros(len(vector) - size)], out=vector[num_staged:])
+        self._num_sums += 1
+        total, _ = yield from self._ring(len(vector), wire).attempt(self._view, vector, 0, self._num_sums - 1)
+        for each, part in zip(tensors, total[num_staged:size].split_with_sizes(sizes), strict=True):
+            each.view(-1).copy_(part)
+        return total[:num_staged]
+
+    def _padded(self, size: int) -> int:
+        """Round a size up so that each shard starts at a block boundary, allowing for the count that the ring appends.
+
+        The padding also lets settings of a slightly different length reuse the buffers.
+        """
+        return size + -(size + 1) % (FINE_BLOCK * len(self._view.members))
 
     def _make_ring(self, size: int, wire: WireFormat) -> Ring:
         state = replace(self.state, params=zeros(1).expand(size), wire=wire, num_peers=len(self._view.members))

@@ -49,6 +49,10 @@ class NeighborGradients:
     def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
         self._own, self._wire, self._reuses = AccumulatedGradients(sizes), wire, reuses
         self._received: list[dict[int, _Received]] = [{} for _ in sizes]
+        self._scratch = zeros(sum(sizes))
+        self._payload = torch.empty(8 * len(sizes) + wire.num_bytes(sum(sizes)), dtype=torch.uint8)
+        self._inboxes: list[Tensor] = []  # the default buffers still hold the models
+        self._stored: dict[int, Tensor] = {}  # the memory of `_received`, by neighbour
 
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
         """Add a gradient of the script to the next payload.
@@ -65,12 +69,12 @@ class NeighborGradients:
         self._received = [
             {j: each for j, each in slot.items() if 0 <= round - each.round < KEPT_ROUNDS} for slot in self._received
         ]
-        own = self._own.take([*range(len(self._received))])
+        own, payload = self._own.take([*range(len(self._received))], self._scratch), self._payload
         head = torch.cat([own.weights, own.present]).view(torch.uint8)
-        payload = torch.empty(len(head) + self._wire.num_bytes(len(own.values)), dtype=torch.uint8)
         payload[: len(head)] = head
         self._wire.encode(own.values, payload[len(head) :])
-        buffers = {j: torch.empty_like(payload) for j in neighbors}  # the default buffers still hold the models
+        self._inboxes += [torch.empty_like(payload) for _ in range(len(self._inboxes), len(neighbors))]
+        buffers = dict(zip(neighbors, self._inboxes, strict=False))
         return Exchange.swap(neighbors, payload, phase=1)._replace(atomic=False, buffers=buffers)
 
     def receive(self, round: int, neighbor: int, edge: float, payload: Tensor) -> bool:
@@ -79,13 +83,20 @@ class NeighborGradients:
         head, code = payload[: 8 * len(sizes)].view(torch.float32), payload[8 * len(sizes) :]
         if not (is_finite(head) and head.min() >= 0 and self._wire.is_valid(code, sum(sizes))):
             return False
-        if not is_finite(values := self._wire.decode(code, zeros(sum(sizes)))):
+        if not is_finite(values := self._wire.decode(code, self._scratch)):
             return False
-        slots = zip(self._received, values.split_with_sizes(sizes), *head.view(2, -1).tolist(), strict=True)
-        for received, part, weight, present in slots:
+        stored = self._memory_of(neighbor).split_with_sizes(sizes)
+        slots = zip(self._received, stored, values.split_with_sizes(sizes), *head.view(2, -1).tolist(), strict=True)
+        for received, memory, part, weight, present in slots:
             if weight:
-                received[neighbor] = _Received(part, weight, bool(present), edge, round)
+                received[neighbor] = _Received(memory.copy_(part), weight, bool(present), edge, round)
         return True
+
+    def _memory_of(self, neighbor: int) -> Tensor:
+        if neighbor not in self._stored:
+            unused = set(self._stored).difference(*self._received)
+            self._stored[neighbor] = self._stored.pop(min(unused)) if unused else torch.empty_like(self._scratch)
+        return self._stored[neighbor]
 
     def mix_(self, slots: Sequence[Tensor], flags: list[float], weight: float) -> None:
         """Average the script's gradient with those of the neighbours, in place, and update `flags`."""

@@ -3,6 +3,8 @@
 The batch of a round is finished when the script has its gradient. When the closing policy has ended the round, the neighbours exchange the
 gradients that they have. The script then runs its step, and the models are mixed as usual. A straggler does not wait: it uses the gradients
 that have arrived during its step, and its own one is sent in the next round. So does that of a second optimizer.
+
+The script waits for the gradients. So they cross only the edges whose models have arrived within the round, and a slow link carries none.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.options.config import Config
 from grapevine.protocols.gossip.algorithm import PeerState, RoundGenerator
-from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Both, Exchange, FinishStep
-from grapevine.protocols.gossip.gossip_round import GossipAlgorithm, local_step
+from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Both, Exchange, FinishStep, Mix, MixResult
+from grapevine.protocols.gossip.gossip_round import GossipAlgorithm, local_step, mix_models, model_exchange
 from grapevine.protocols.gossip.outliers import CORRUPT
 from grapevine.training.trainer import ChunkEvent
 from grapevine.wire.compression import wire_format
@@ -91,6 +93,7 @@ class NeighborRounds(GossipAlgorithm):
     """Runs D-PSGD or MATCHA with gradient mixing. The two algorithms differ only in their round plans."""
 
     sends_after_close = False
+    tolerates_staleness = True
 
     def __init__(self, state: PeerState, config: Config, trainer: NeighborTrainer) -> None:
         super().__init__(state)
@@ -109,17 +112,25 @@ class NeighborRounds(GossipAlgorithm):
     def round(self, plan: RoundPlan) -> RoundGenerator:
         gradients, edges = self._trainer.gradients, dict(zip(plan.neighbors, plan.weights, strict=True))
         self._awaits_sites = False
-        exchange = self.mixing.exchange(plan) if edges else Exchange.swap((), self.state.params)
+        exchange = model_exchange(self, plan) or Exchange.swap((), self.state.params)
+        if isinstance(exchange, Mix):
+            # Otherwise a faster site stays ahead after one late exchange, and never gets gradients again.
+            exchange = exchange._replace(keeps_in_step=self.state.different_data)
         _, models = yield Both(Accumulate(keeps_open=True), exchange)
+        if isinstance(models, MixResult):
+            arrived, on_time = set(models.pairs), {j for j, pair in models.pairs.items() if not pair.staleness}
+        else:
+            arrived = on_time = set(models.vectors)
         self._awaits_sites = self.state.different_data
-        inbox = yield gradients.exchange(plan.round, models.vectors.keys())
-        lost = dict(inbox.lost)
+        inbox = yield gradients.exchange(plan.round, on_time.intersection(edges))
+        # A neighbour skips the gradients if the models were late at its end. They are mixed all the same.
+        lost = {j: reason for j, reason in inbox.lost.items() if reason not in ("stale", "declined")}
         for j in inbox.vectors.keys() - self._refused:
             if not gradients.receive(plan.round, j, edges[j], inbox.vectors[j]):
                 lost[j] = CORRUPT
         self._trainer.end_exchange()
         done = yield self._step
-        update = self.mixing.mix_(plan, models, done)
+        update = mix_models(self, plan, models, done)
         local_step(self, plan, done)
-        self._refused = (self._refused - models.vectors.keys()) | (models.vectors.keys() & update.lost.keys())
+        self._refused = (self._refused - arrived) | (arrived & update.lost.keys())
         return update._replace(lost={**lost, **update.lost})

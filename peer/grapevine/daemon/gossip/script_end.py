@@ -16,6 +16,7 @@ from torch import Tensor
 from grapevine.channel.gossip import MeanReport
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.mean_model import MeanModel, checksum
+from grapevine.daemon.partition_watch import PartitionWatch
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.members.absence import Absence
 from grapevine.members.loop_progress import LoopProgress
@@ -55,12 +56,14 @@ class ScriptEnd:
         config: Config,
         control: ControlLinks,
         runner: RoundRunner,
+        partitions: PartitionWatch,
         publish: Callable[..., None],
         *,
         has_one_model: bool,
     ) -> None:
         self._control, self._runner, self._publish = control, runner, publish
         self._has_one_model, self._timeout = has_one_model, config.round_timeout
+        self._partitions = partitions
         self._events = asyncio.get_running_loop()
         self._gives_up_at: dict[int, float] = {}
         self._has_own_data = config.partition == "own"
@@ -92,7 +95,7 @@ class ScriptEnd:
                 # A site that finished while it was disconnected must not end the training of the others.
                 if self._own.num_ended >= number or self._own.is_skipping or not self._has_own_data:
                     await self._follow(others, round)
-            elif is_due and self._leader(number, others) == self._control.peer:
+            elif is_due and self._leader(number, others) == self._control.peer and self._partitions.is_settled():
                 await self._reach(round)
                 mean = await (self._copy() if self._has_one_model else self.means.compute(others, round))
                 self._adopt(number, mean, await asyncio.to_thread(checksum, mean), max(each.steps for each in loops))
@@ -150,9 +153,13 @@ class ScriptEnd:
     def _adopt(self, number: int, mean: Tensor, checksum: int, began: int) -> None:
         loops = [self._own, *other_loops(self._control).values()]
         steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
+        split = self._partitions.split()
+        num_lost, self.means.num_left_out = max(self._ending.num_lost, self.means.num_left_out), 0
         self.means.mean, self.averaged = (
             mean,
-            MeanReport(self._ending.num_lost, max(steps), is_premature, began, self.final_absences()),
+            MeanReport(
+                num_lost, max(steps), is_premature, began, self.final_absences(), split.sentence if split else ""
+            ),
         )
         self._gives_up_at.clear()
         self._publish(mean=number, checksum=checksum, began=began)
@@ -166,9 +173,11 @@ class ScriptEnd:
             await asyncio.sleep(CHECK_SECONDS)
 
     async def wait_until_needless(self) -> None:
-        """Wait until all other peers have this peer's latest mean model, for at most `--round-timeout`."""
+        """Wait until all other peers have this peer's latest mean model. Give up after `--round-timeout` without a transfer."""
         until = self._events.time() + self._timeout
         while self._events.time() < until:
             if all(each.mean >= self._own.mean for each in other_loops(self._control).values()):
                 return
+            if any(map(self.means.uses, self._control.transport.linked())):
+                until = self._events.time() + self._timeout
             await asyncio.sleep(CHECK_SECONDS)

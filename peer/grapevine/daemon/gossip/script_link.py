@@ -85,7 +85,9 @@ class ScriptLink:
         self._num_left = 0  # how many training loops the script has left
         self._is_between_loops = self._is_notified = self._is_waiting = self._is_held = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
-        self.end = ScriptEnd(config, host.control, host.runner, self._publish, has_one_model=has_one_model)
+        self.end = ScriptEnd(
+            config, host.control, host.runner, host.partitions, self._publish, has_one_model=has_one_model
+        )
         trainer.is_idle = self._is_idle
         trainer.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_round)
         script.on_saved = self._on_saved

@@ -195,7 +195,7 @@ async def _run_workers(
             piped.keep(Path(files))
             return reload
         code = await asyncio.to_thread(_write_results, request, places, code, others)
-        if request.has_own_data and not code and (notice := _missing_sites(Path(files), workers)):
+        if not code and (notice := _missing_sites(Path(files), workers if request.has_own_data else ())):
             print_notice(notice)
             code = ExitCode.INCOMPLETE
     drop_site_seed(request, code)
@@ -276,7 +276,7 @@ def _has_crashed(code: int) -> bool:
 
 
 def _missing_sites(folder: Path, workers: Sequence[Worker]) -> str:
-    """Return the notice for a run that has ended without one of its sites, or an empty string."""
+    """Return the notice for a run that has ended without one of its sites or without a common model, or an empty string."""
     if notice := ReachedStep.load(folder).missing_sites:
         return notice
     failed = [f"process {number}" for number, worker in enumerate(workers) if worker.has_failed]

@@ -30,7 +30,7 @@ from grapevine.launch.addresses import (
 from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import recall
 from grapevine.members.records import SLOT_KEPT_SECONDS
-from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
+from grapevine.options.config import MAX_PEERS, SCRIPT, Config, flag, is_alike, options_of_run, validated
 from grapevine.options.plug_ins import check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
@@ -108,7 +108,9 @@ def configured_slot(config: Config) -> Slot:
         check_address(address)
         if config.addresses.count(address) > 1:
             raise ConfigError(f"--address: two peers have the address {address}; each needs its own")
-    if "listen" not in config.model_fields_set and peer < config.peers:
+    if peer >= config.peers:
+        raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
+    if "listen" not in config.model_fields_set:
         config = config.model_copy(update={"listen": address_to_listen_at(config.addresses[peer])})
     keyring = keyring_for(
         [*config.addresses, config.listen], find_keyring(config.certificates, config.secret_file, os.environ)
@@ -495,6 +497,7 @@ def take_slot(
         is_taken &= not answer.status.only_forwards
     number = _next_slot(address, answer, tried | {0} if is_taken else tried, [*former, *saved])
     tried.add(number)
+    addresses += [""] * (number + 1 - len(addresses))
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
     host, _, port = str(own.get("listen", ":0")).rpartition(":")
     if place is not None and place.listen is not None:
@@ -543,8 +546,9 @@ def _first_slot(keyring: Keyring, num_peers: int) -> int:
 
 
 def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:
-    """Return the first former or empty slot that this host has not tried. With certificates, it can only take the one that they name."""
-    empty = [slot for slot in dict.fromkeys((*former, *answer.invitation.empty_slots)) if slot not in tried]
+    """Return the first former, empty or new slot that this host has not tried. With certificates, it must be one that they name."""
+    new = [slot for slot in answer.invitation.new_slots if slot < MAX_PEERS]
+    empty = [slot for slot in dict.fromkeys((*former, *answer.invitation.empty_slots, *new)) if slot not in tried]
     if not empty:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
     if answer.keyring.certificates is not None:
@@ -560,4 +564,6 @@ def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: 
 def no_slot(address: str, answer: InvitationAnswer) -> str:
     """Return the error message for a run that a new host can't join, because all its slots are taken."""
     hint = f"a new peer can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
-    return f"all {answer.status.num_peers} slots of the run at {address} are taken; {hint}"
+    obstacle = answer.invitation.growth_obstacle
+    why = f", and {obstacle}" if obstacle and obstacle.isprintable() else ""
+    return f"all {answer.status.num_peers} slots of the run at {address} are taken{why}; {hint}"

@@ -43,7 +43,7 @@ class Attempt:
         is_stopped: Whether it has ended normally after a signal, as Lightning does.
         is_silent: Whether its agent has stopped answering.
         page: The notice with the address of its web page.
-        lacks_site: Whether its script has succeeded in a run that ended without one of its sites.
+        lacks_site: Whether its script has succeeded in a run that ended without one of its sites, or without a common model.
         is_too_late: Whether the other hosts in its folder finished before it could join.
     """
 

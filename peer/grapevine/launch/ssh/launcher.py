@@ -104,7 +104,8 @@ class Launcher:
         """Return the exit code of a run that delivered results. With private data, a missing or failed host makes it INCOMPLETE."""
         given = self._job.options.given
         if given.get("partition") != "own":
-            return ExitCode.OK
+            is_split = any(each.lacks_site for each in self.hosts.finished)
+            return ExitCode.INCOMPLETE if is_split else ExitCode.OK
         if self.hosts.left_out and "min_peers" not in given:
             self._terminal.notify(f"{ENDED_WITHOUT} the data of {', '.join(self.hosts.left_out)}")
             return ExitCode.INCOMPLETE

@@ -89,6 +89,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
         _, integers = host.final_model()
         counters = {name: value.tolist() for name, value in integers.items() if value.numel() <= MAX_INTEGERS}
         channel.send("integers", counters)
+        channel.send("split", host.split)
         channel.send("summary", summary.as_dict())
     except Fatal as fatal:
         channel.send("fatal", (int(fatal.code), fatal.sentence))

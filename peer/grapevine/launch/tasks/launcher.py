@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
@@ -21,6 +21,7 @@ from grapevine.launch.tasks.child import Channel, child_main
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config
 from grapevine.protocols.gossip.algorithm import remedy
+from grapevine.protocols.gossip.partitions import Split
 from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
@@ -53,6 +54,7 @@ class Child:
         ready_at: The (monotonic) time at which the peer began to train.
         resumed: A text about the earlier run that the peer continues.
         integers: The integer buffers of its model by name.
+        split: The fields of its `Split`, if it has no common model with the other peers.
         ended: The process has ended, and all its messages were read.
         overdue: The launcher killed the process, because it did not stop in time.
     """
@@ -68,6 +70,7 @@ class Child:
     resumed: str = ""
     summary: Mapping[str, Any] | None = None
     integers: Mapping[str, Any] = field(default_factory=dict)
+    split: tuple[Sequence[int], str] | None = None
     fatal: Fatal | None = None
     ended: bool = False
     overdue: bool = False
@@ -142,6 +145,11 @@ class Launcher:
     def summaries(self) -> list[Mapping[str, Any]]:
         """The summaries of all peers that exited cleanly."""
         return [child.summary for child in self.children if child.summary is not None]
+
+    @property
+    def splits(self) -> list[Split]:
+        """The reports of the peers that ended without a common model."""
+        return [Split((*child.split[0],), child.split[1]) for child in self.children if child.split]
 
     def lost(self) -> dict[int, str]:
         """Return the cause of death of each peer that died, by its id."""

@@ -6,19 +6,20 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from grapevine.monitoring.report.model_file import NotSaved, open_model_file
+from grapevine.monitoring.report.model_file import OPTION, ModelFile, NotSaved, open_model_file
 from grapevine.monitoring.report.report import open_report, write_report
 from grapevine.monitoring.report.trackers import CLOSE_SECONDS, Tracker, open_tracker
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
-from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.output import OutputFile
 from grapevine.training.devices import device_of_peer
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, build_model
@@ -116,6 +117,19 @@ class Results:
                 self._why_no_model = str(reason)
             except Fatal as error:
                 self.fatal = self.fatal or error
+
+    def save_part(self, peer: int, task: Task, vector: Tensor, integers: Mapping[str, Any]) -> None:
+        """Write the model of one part of a partitioned run beside the final model. `peer` is the lowest id in that part."""
+        if self._model_file is None:
+            return
+        path = self._model_file.path.with_stem(f"{self._model_file.path.stem}-part-{peer}")
+        try:
+            with closing(ModelFile(OutputFile(OPTION, path), self.config)) as file:
+                file.save(task, vector, integers, {})
+        except (ConfigError, NotSaved, Fatal) as error:
+            self._reporter.emit(str(error), "no-model", reason=str(error))
+        else:
+            self._reporter.emit(f"model of the part with peer {peer}: {path}", "model", style="dim", path=str(path))
 
     def write_report(self, report: dict[str, Any]) -> None:
         if self._report_file is None:

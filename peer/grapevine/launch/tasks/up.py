@@ -63,6 +63,8 @@ MIN_NORMED_SAMPLES: Final = 8
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
 STATUS_SECONDS: Final = 0.5
+#: A large cluster gets at most this many status requests per second in total, because its peers share the CPU with the launcher.
+STATUSES_A_SECOND: Final = 24
 #: If a peer does not answer this many status requests in a row, the launcher ends the run without waiting for it.
 MAX_UNANSWERED = 5
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
@@ -336,7 +338,7 @@ class LocalRun:
             await observer.refresh_statuses()
             self.launcher.check()  # `_observe` checks this too, but not while it evaluates a model, which may take long
             self._show(observer)
-            await asyncio.sleep(STATUS_SECONDS)
+            await asyncio.sleep(max(STATUS_SECONDS, self.config.peers / STATUSES_A_SECOND))
 
     def _curve_alone(self) -> Sequence[Observation]:
         return self._alone.curve if self._alone is not None else ()
@@ -367,6 +369,9 @@ class LocalRun:
         owner = observer.answered[0] if observer.shares_batches else observer.parameter_server
         chosen = owner if owner in integers else min(integers, default=0)
         self.results.save_model(task, vector, integers.get(chosen, {}), facts)
+        for part in sorted({each.part for each in self.launcher.splits}):
+            if peers := [j for j in part if j in observer.answered]:
+                self.results.save_part(peers[0], task, observer.models[peers].mean(0), integers.get(peers[0], {}))
 
     async def _evaluated(self, run: Run, evaluator: asyncio.Future[Evaluator]) -> dict[str, Any]:
         """Evaluate the final models and return the report. If the user stops the run, the evaluation ends within FINAL_EVALUATION_SECONDS,
@@ -447,4 +452,4 @@ def _final_error(launcher: Launcher) -> Fatal | None:
         return fatal
     if not launcher.summaries:
         return Fatal(ExitCode.LOST, "no peer reported how it ended")
-    return None
+    return next((Fatal(ExitCode.INCOMPLETE, each.sentence) for each in launcher.splits), None)

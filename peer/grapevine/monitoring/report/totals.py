@@ -45,7 +45,7 @@ class Totals:
         weight: Influence of this peer's data on the model, in full batches.
         neighbor_distance: Distance between its model and its neighbours' at the last exchange, or None before the first.
         rounds_alone: Consecutive rounds in which all exchanges were dropped. Rounds without exchanges, and neighbours that left the run,
-            are ignored.
+            are ignored. So are unreachable neighbours, while a slow exchange with another one continues.
         closed_by: For each peer, the number of rounds that it closed first.
         waited_for: For each peer, the seconds spent waiting for it to finish its batches.
         seconds_computing: Time spent computing gradients.
@@ -101,9 +101,10 @@ class Totals:
             self.neighbor_distance = report.neighbor_distance
         self.rounds_by_reason[report.close_reason] += 1
         self.closed_by[report.closed_by] += 1
+        ignored = ("left", "suspect", "absent", "link_down") if report.is_carrying else ("left",)
         if report.num_received:
             self.rounds_alone = 0
-        elif any(reason != "left" for reason in report.lost.values()):
+        elif any(reason not in ignored for reason in report.lost.values()):
             self.rounds_alone += 1
         if report.lost:
             self.edges_lost.update(report.lost.values())

@@ -17,7 +17,8 @@ from grapevine.monitoring.terminal.table import Row
 from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import Keyring
 from grapevine.transport.client import PeerClient, PeerUnreachable, connect
-from grapevine.transport.forwarding.tunnel import route_to
+from grapevine.transport.forwarding.choice import GROUP_SIZE
+from grapevine.transport.forwarding.tunnel import is_route, route_to
 from grapevine.wire.gossip_pb2 import StatusReply
 
 MAX_PEERS: Final = 1000
@@ -58,6 +59,7 @@ class Crawl:
     def __init__(self, address: str, keyrings: Iterable[Keyring], timeout: float) -> None:
         self.rows: dict[int, Row] = {}
         self.first = StatusReply()
+        self.num_slots = 0
         self._timeout = timeout
         self._address = address
         self._keyrings = keyrings
@@ -79,7 +81,7 @@ class Crawl:
         entered."""
         if not self.rows:
             client, self.first = await connect(self._address, self._keyrings, self._timeout)
-            self._mine = client.credentials
+            self._mine, self.num_slots = client.credentials, self.first.num_peers
             self._forwarded.update(self.first.forwarded_peers)
             address = route_to(self.first.peer, self._address) if self.first.only_forwards else self._address
             self._reached[self.first.peer] = _Reached([address], client)
@@ -116,23 +118,31 @@ class Crawl:
             await reached.try_next(self._mine, self._timeout)
             return
         row.update(reply)
+        self.num_slots = max(self.num_slots, reply.num_peers + reply.num_added)
         if peer == self.first.peer:
             self._forwarded.update(reply.forwarded_peers[:MAX_PEERS])
         for neighbor in reply.neighbors:
-            if self._add_address(neighbor.peer, neighbor.address):
+            route = reply.routes.get(neighbor.peer, "")
+            if (
+                neighbor.peer in reply.forwarded_peers
+                and reply.num_peers > GROUP_SIZE
+                and not is_route(reached.addresses[0])
+            ):
+                route = route_to(neighbor.peer, reached.addresses[0])
+            if self._add_address(neighbor.peer, neighbor.address, route):
                 self._start_request(group, neighbor.peer)
 
     def _is_from(self, peer: int, reply: StatusReply) -> bool:
         """Return whether a status is from the peer with the id `peer`, and from the same run as the first status."""
         return (reply.peer, reply.run, reply.num_peers) == (peer, self.first.run, self.first.num_peers)
 
-    def _add_address(self, peer: int, address: str) -> bool:
-        """Store an address of a peer. Return whether requests can be sent to this peer."""
+    def _add_address(self, peer: int, address: str, route: str) -> bool:
+        """Store an address of a peer, and a route to it if there is one. Return whether requests can be sent to this peer."""
         reached = self._reached.get(peer)
         if reached is None:
-            if not address or peer >= self.first.num_peers or len(self._reached) >= MAX_PEERS:
+            if not address or peer >= self.num_slots or len(self._reached) >= MAX_PEERS:
                 return False
-            addresses = [address]
+            addresses = [route, address] if is_route(route) else [address]
             if peer in self._forwarded or self.first.only_forwards:  # this route is known to work, unlike the address
                 addresses.insert(0, route_to(peer, self._address))
             self._reached[peer] = _Reached(addresses, PeerClient(addresses[0], self._mine, self._timeout))

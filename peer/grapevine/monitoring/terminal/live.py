@@ -316,7 +316,7 @@ def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["peers"]:
         yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
         if traits_of(report["config"]["algorithm"]).has_rounds or report["max_staleness"]:
-            yield "staleness", known(report["max_staleness"]), "updates at most"
+            yield "staleness", known(report["max_staleness"]), "updates at most, for a gradient"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
 
 

@@ -1,8 +1,7 @@
 """Collects the data that the web page of a peer shows: the records of all peers, the event log, and the loss curve. Returns them as JSON.
 
 The training does not use this data. Everything runs on the event loop. Once a second, or less often in a large cluster, a peer publishes
-new statistics in its own record. Four times a second, it sends changed records to its neighbours, also those of other peers. Urgent changes
-are sent at once, but not by this module.
+new statistics in its own record. A small cluster floods these heartbeats. In a large one, `watch` requests them while a page is open.
 """
 
 from __future__ import annotations
@@ -20,8 +19,10 @@ from grapevine.members.digest import NUMBERS, Digest, publish_every
 from grapevine.members.links import LinkStatus, Pair, by_pair
 from grapevine.members.records import Held, NewRecord
 from grapevine.members.script_status import ScriptStatus, recomputed_samples, representative
+from grapevine.members.watchers import EXPIRES_AFTER, RENEW_AFTER
 from grapevine.monitoring.report.event_log import Event, EventLog
-from grapevine.monitoring.report.recent_rounds import LossCurve, RecentRounds, loss_point, mean_loss
+from grapevine.monitoring.report.loss_history import completed, own_history
+from grapevine.monitoring.report.recent_rounds import LossCurve, Point, RecentRounds, loss_point, mean_loss
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.run_names import name_of
 from grapevine.protocols.gossip.coordination import Coordination, Status
@@ -31,6 +32,9 @@ from grapevine_topology import Schedule
 
 #: The pause between two messages with records that are not urgent.
 SEND_SECONDS = 0.25
+#: How long the first request for the state of a large cluster waits for the statistics, and how often it checks.
+FETCH_SECONDS = 3.0
+CHECK_SECONDS = 0.05
 #: The loss curve ignores a peer whose newest record is older than this number of publishing intervals. It also ignores peers that are lost
 #: or have left.
 FORGET_AFTER = 5.0
@@ -85,7 +89,7 @@ class ClusterMonitor:
         links: Callable[[], Sequence[Neighbor]] = list,
     ) -> None:
         self.peer = peer
-        self.num_peers = config.peers
+        self._first_peers = config.peers
         self.every = publish_every(config.peers)
         options = in_effect(config)
         self.about: Mapping[str, str] = {
@@ -112,8 +116,16 @@ class ClusterMonitor:
         self._coordination: Coordination | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._publish_at = 0.0
+        self._watched_since = self._requested_at = -math.inf
+        self._silent: set[int] = set()
+        self._num_answered = 0  # requests of other peers for statistics
+        self._partial_until = -math.inf  # up to this time of training, the curve may lack distant peers
 
     # start and stop
+
+    @property
+    def num_peers(self) -> int:
+        return self._first_peers if self._coordination is None else self._coordination.members.num_slots
 
     def start(self, coordination: Coordination) -> None:
         """Start to publish the statistics of this peer regularly."""
@@ -130,6 +142,53 @@ class ClusterMonitor:
     def now(self) -> float:
         return self._loop.time()
 
+    # statistics on demand
+
+    def watch(self) -> None:
+        """Keep the statistics of all peers coming. Call this at least once per heartbeat interval while somebody looks."""
+        now = self.now()
+        if (
+            self._coordination is not None
+            and self._is_on_demand
+            and now >= self._requested_at + RENEW_AFTER * self.every
+        ):
+            if not self._watched_seconds(now):
+                self._watched_since = now
+            self._requested_at = now
+            self._coordination.request_statistics(now)
+
+    async def refresh(self) -> None:
+        """Call `watch`, and wait until all live peers have answered, at most FETCH_SECONDS."""
+        self.watch()
+        while self.now() < self._watched_since + FETCH_SECONDS and not all(map(self._has_answered, self.held)):  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_SECONDS)
+
+    def _has_answered(self, peer: int) -> bool:
+        member, published_at = self.held[peer]
+        is_complete = bool(member.digest.history) or not math.isfinite(member.digest.train_loss)
+        is_expected = peer != self.peer and self.membership(peer) == Status.ALIVE
+        return not is_expected or (is_complete and published_at >= self._watched_since - self.every)
+
+    @property
+    def _is_on_demand(self) -> bool:
+        return self._coordination is not None and self._coordination.dissemination.is_on_demand
+
+    def _watched_seconds(self, now: float) -> float:
+        """Return for how long the other peers have been sending their heartbeats to this one."""
+        if not self._is_on_demand:
+            return math.inf
+        return now - self._watched_since if now < self._requested_at + EXPIRES_AFTER * self.every else 0.0
+
+    def loss_curve(self) -> list[Point]:
+        """Return the loss curve of all peers since this one began to train."""
+        others = [held for peer, held in self.held.items() if peer != self.peer]
+        return (
+            completed(self._points(), self._partial_until, self.held[self.peer], others) if others else self._points()
+        )
+
+    def _points(self) -> list[Point]:
+        return self.curve.points + ([self.curve.latest] if self.curve.latest is not None else [])
+
     # events of this peer
 
     def round(self, report: RoundReport) -> None:
@@ -145,10 +204,14 @@ class ClusterMonitor:
         self._note("refused", None, f"refused: {sentence}")
 
     def changed(self, changes: Sequence[NewRecord]) -> None:
-        """Add the changes in other peers' records to the event log, for instance that a peer trains now."""
+        """Add the changes in other peers' records to the event log, and answer new requests for statistics."""
         at = time.time()
         for _, member in changes:
             self._event_log.check_record(member, at, rests=self.rests(member.slot))
+        if (own := self._coordination) is not None and self._num_answered < own.dissemination.watchers.num_begun:
+            self._num_answered = own.dissemination.watchers.num_begun
+            self._publish_digest(own, self.now())
+            own.dissemination.send_own(self.now())
 
     def rests(self, peer: int) -> bool:
         """Return whether a peer is idle because steps are faster without it."""
@@ -179,16 +242,22 @@ class ClusterMonitor:
 
     def _tick(self) -> None:
         assert self._coordination is not None
-        self._timer = self._loop.call_later(SEND_SECONDS, self._tick)
+        self._timer = self._loop.call_later(self.every if self._is_on_demand else SEND_SECONDS, self._tick)
         now = self.now()
-        if now >= self._publish_at:
+        if now >= self._publish_at or self._is_on_demand:
             self._publish_at = now + self.every
             self._publish(self._coordination, now)
-        self._coordination.send_unsent(now)
+        self._coordination.dissemination.send_unsent(now)
+
+    def _publish_digest(self, coordination: Coordination, now: float) -> None:
+        digest = self._digest()
+        if coordination.dissemination.watchers.exist(now):
+            digest = digest._replace(history=own_history(self._points(), digest.seconds))
+        coordination.publish_digest(digest, now)
 
     def _publish(self, coordination: Coordination, now: float) -> None:
         at = time.time()
-        coordination.publish_digest(self._digest(), now)
+        self._publish_digest(coordination, now)
         own = coordination.members.own
         self._event_log.check_record(own, at, rests=self.rests(self.peer))
         self._check_connections(coordination, now, at)
@@ -197,7 +266,10 @@ class ClusterMonitor:
             for j, held in self.held.items()
             if now - held.published_at < FORGET_AFTER * self.every and self.membership(j) == Status.ALIVE
         ]
-        self._event_log.check_waiting(recent, at)
+        if self._watched_seconds(now) < FETCH_SECONDS:
+            self._partial_until = own.digest.seconds
+        else:
+            self._event_log.check_waiting(recent, at)
         losses = [member.digest.train_loss for member in recent]
         if self._shares_batches:  # then all have the same model, and each loss is that of one peer's shards
             losses = [mean_loss((member.digest.train_loss, member.digest.samples_per_second) for member in recent)]
@@ -210,7 +282,11 @@ class ClusterMonitor:
         """Add lost peers, broken connections and dropped exchanges to the event log."""
         others = {j: held for j, held in self.held.items() if j != self.peer}
         left = {j for j in others if self.membership(j) == Status.LEFT}
-        silent = {j for j, held in others.items() if now - held.published_at > SILENT_INTERVALS * self.every}
+        limit = SILENT_INTERVALS * self.every
+        old = {j for j, held in others.items() if now - held.published_at > limit}
+        # A distant peer is expected to send heartbeats only while this one watches.
+        silent = old if self._watched_seconds(now) > limit else old & {*coordination.links, *self._silent}
+        self._silent = silent
         lost = {j for j in others if self.membership(j) == Status.SUSPECT} | silent - left
         graph = self._schedule.control_graph(coordination.round)
         broken = {
@@ -239,7 +315,7 @@ def full_state(monitor: ClusterMonitor) -> str:
         "num_peers": monitor.num_peers,
         "old_after": OLD_AFTER * monitor.every,
     }
-    curve = monitor.curve.points + ([monitor.curve.latest] if monitor.curve.latest is not None else [])
+    curve = monitor.loss_curve()
     current = _current(monitor, monitor.events)
     return _to_json({"about": about, **current, "curve": [list(map(_number, point)) for point in curve]})
 
@@ -346,7 +422,13 @@ def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) ->
 
 
 def _route(link: Neighbor | LinkStatus) -> dict[str, Any]:
-    return {"route": link.route, "forwarder": link.forwarder, "round_trip": _number(link.round_trip_seconds)}
+    return {
+        "route": link.route,
+        "forwarder": link.forwarder,
+        "round_trip": _number(link.round_trip_seconds),
+        "exchange_rate": _number(link.exchanges_per_second),
+        "staleness": _number(link.staleness_rounds),
+    }
 
 
 def _link(link: Neighbor) -> dict[str, Any]:

@@ -32,6 +32,13 @@ const whole = (value) => value === null || value === undefined ? "–" : Math.ro
 function loss(value) { return value === null || value === undefined ? "–" : value >= 1000 || value < 0.001 && value > 0 ? value.toExponential(2) : value.toFixed(4); }
 const roundTrip = (seconds) => seconds === null ? "–" : `${+(1000 * seconds).toPrecision(2)} ms`;
 const routeOf = (link) => link.forwarder ? `forwarded through ${link.forwarder}` : link.route || "–";
+const hasExchanged = (link) => Number.isFinite(link?.staleness);
+const isLate = (link) => link.staleness >= 0.5;
+function exchangeRate({ exchange_rate: rate }) {
+  return rate === null ? "–" : rate < 0.1 ? `${+(60 * rate).toPrecision(2)}/min` : `${+rate.toPrecision(2)}/s`;
+}
+const staleness = (link) => String(+link.staleness.toFixed(link.staleness < 10 ? 1 : 0));
+const lateness = (link) => `${staleness(link)} ${staleness(link) === "1" ? "round" : "rounds"} late`;
 function duration(seconds) {
   if (seconds < 100) return `${seconds.toFixed(seconds < 10 ? 1 : 0)} s`;
   const minutes = Math.round(seconds / 60);
@@ -180,7 +187,7 @@ function drawWarnings() {
 
 /* topology */
 
-const CENTER = 200, RADIUS = 170, MAX_LABELLED_EDGES = 12;
+const CENTER = 200, RADIUS = 170, MAX_LABELLED_EDGES = 12, LINE_HEIGHT = 13;
 function position(index, count) {
   const angle = 2 * Math.PI * index / count - Math.PI / 2;
   return count === 1 ? [CENTER, CENTER] : [CENTER + RADIUS * Math.cos(angle), CENTER + RADIUS * Math.sin(angle)];
@@ -204,7 +211,7 @@ function drawTopology() {
       const [a, b] = [at.get(i), at.get(j)];
       return element("line", { id: `edge-${i}-${j}`, class: "edge", x1: a[0], y1: a[1], x2: b[0], y2: b[1] }, element("title"));
     });
-    svg.replaceChildren(element("g", { class: rows.length > 40 ? "many" : null }, ...edges), element("g", { id: "round-trips" }), element("g", { id: "waits" }),
+    svg.replaceChildren(element("g", { class: rows.length > 40 ? "many" : null }, ...edges), element("g", { id: "edge-labels" }), element("g", { id: "waits" }),
       element("g", { "stroke-width": Math.min(5, 0.32 * size + 0.4) }, ...peers));
   }
   const byPeer = new Map(rows.map((row) => [row.peer, row]));
@@ -219,12 +226,15 @@ function drawTopology() {
     lost += broken;
     const isUnknown = gone || (link ? link.route === "connecting" : !current.end), edge = $(`edge-${i}-${j}`);
     const time = broken || gone || !link || link.round_trip === null ? "" : roundTrip(link.round_trip);
-    set(edge, { class: `edge${broken ? " lost" : isUnknown ? " unknown" : link?.route === "forwarded" ? " forwarded" : ""}` });
-    setText(edge.firstChild, `peers ${i} and ${j}: ${broken ? "missing" : link && !gone ? routeOf(link) : "no data"}${time && `, round trip ${time}`}`);
+    const mixes = !broken && !gone && hasExchanged(link), late = mixes && isLate(link);
+    const exchanges = mixes ? `, exchange rate ${exchangeRate(link)}, ${lateness(link)}` : "";
+    set(edge, { class: `edge${broken ? " lost" : isUnknown ? " unknown" : link?.route === "forwarded" ? " forwarded" : ""}${late ? " late" : ""}` });
+    setText(edge.firstChild, `peers ${i} and ${j}: ${broken ? "missing" : link && !gone ? routeOf(link) : "no data"}${time && `, round trip ${time}`}${exchanges}`);
     const [x, y] = [0, 1].map((axis) => 0.58 * at.get(i)[axis] + 0.42 * at.get(j)[axis]); /* diagonals cross in the middle */
-    if (time && current.edges.length <= MAX_LABELLED_EDGES) labels.push(element("text", { x, y }, time));
+    const lines = current.edges.length > MAX_LABELLED_EDGES ? [] : [time, mixes && exchangeRate(link), late && lateness(link)].filter(Boolean);
+    labels.push(...lines.map((line, n) => element("text", { x, y: y + LINE_HEIGHT * (n - (lines.length - 1) / 2) }, line)));
   }
-  $("round-trips").replaceChildren(...labels);
+  $("edge-labels").replaceChildren(...labels);
   rows.forEach((row) => drawPeer(row));
   drawWaits(rows, at, size);
   const lostPeers = rows.filter((row) => isLost(row) || hasLeft(row)).length, waiting = rows.filter(waitOf).length;
@@ -401,7 +411,8 @@ function drawPeers() {
 /* Hide what means nothing with the algorithm of this run. */
 function choosePanels() {
   const shared = sharesBatches(), relay = about.algorithm === "relay";
-  const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length };
+  const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length,
+    exchanges: [...current.links, ...current.routes].some(hasExchanged) };
   document.querySelector(".peers").classList.toggle("scripts", isScript());
   if (isScript()) setText($("exchanging"), "communication and waiting for peers");
   for (const node of document.querySelectorAll("[data-only], [data-not]")) {
@@ -411,7 +422,7 @@ function choosePanels() {
 
 /* connections of the peer that serves this page */
 
-const LINK_LABELS = ["round-trip time", "sent", "received", "link"];
+const LINK_LABELS = ["round-trip time", "sent", "received", "link"], EXCHANGE_LABELS = ["exchange rate", "staleness (rounds)"];
 /* A peer sends in bursts, so a rate needs at least MIN_RATE_SECONDS. It is the mean of about RATE_SECONDS. */
 const MIN_RATE_SECONDS = 2, RATE_SECONDS = 5;
 let recent = [], rates = new Map(); /* the last states of this connection, and the bytes per second by neighbour */
@@ -433,13 +444,15 @@ function drawLinks() {
   if (body.children.length !== links.length || links.some((link, i) => body.children[i].firstChild.textContent !== String(link.peer))) {
     body.replaceChildren(...links.map((link) => element("tr", {}, element("th", { scope: "row" }, String(link.peer)),
       ...LINK_LABELS.map((label) => element("td", { "data-label": label })),
+      ...EXCHANGE_LABELS.map((label) => element("td", { "data-label": label, "data-only": "exchanges" })),
       element("td", { "data-label": "undelivered messages", "data-only": "relay" }))));
   }
   links.forEach((link, i) => {
     const rate = (rates.get(link.peer) || [null, null]).map((bytes) => bytes === null ? "–" : `${amount(bytes)}/s`);
     const isGone = current.peers.some((row) => row.peer === link.peer && isLost(row));
     const delay = roundTrip(isGone ? null : link.round_trip);
-    [delay, ...rate, routeOf(link), whole(link.behind)].forEach((text, t) => setText(body.children[i].children[t + 1], text));
+    const exchanges = !isGone && hasExchanged(link) ? [exchangeRate(link), staleness(link)] : ["–", "–"];
+    [delay, ...rate, routeOf(link), ...exchanges, whole(link.behind)].forEach((text, t) => setText(body.children[i].children[t + 1], text));
   });
 }
 

@@ -159,6 +159,7 @@ class WebServer:
         self._timer = self._loop.call_later(max(UPDATE_SECONDS, self._monitor.every / 2), self._tick)
         self._disconnect_slow_readers()
         if self._num_streams:
+            self._monitor.watch()
             self._publish(server_sent("update", state_update(self._monitor)))
 
     def _publish(self, update: bytes) -> None:
@@ -215,6 +216,7 @@ class WebServer:
         return web.Response(body=encode(self._metrics.registry), headers={"Content-Type": content_type})
 
     async def _state(self, request: web.Request) -> web.Response:
+        await self._monitor.refresh()
         return web.json_response(text=full_state(self._monitor))  # as new as the metrics
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
@@ -227,6 +229,7 @@ class WebServer:
         self._num_streams += 1
         try:
             await response.prepare(request)
+            await self._monitor.refresh()
             await response.write(
                 f"retry: {RETRY_SECONDS * 1000}\n\n".encode() + server_sent("whole", self._full_state())
             )

@@ -7,7 +7,7 @@ from __future__ import annotations
 import enum
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
@@ -60,7 +60,7 @@ class PeerState:
 
     Attributes:
         peer: The id of this peer.
-        num_peers: The number of peers in the run.
+        num_peers: The value of ``--peers``. It stays the same when peers are lost or join.
         params: The model as a flat float32 vector [d]: parameters first, then float buffers. Update it in place, between two effects.
         optimizer: Applies gradients to `params`. With local steps or a script, the trainer steps instead.
         batch_size: The samples in one step of this peer, or the global batch size with shared-batch.
@@ -109,8 +109,12 @@ class PeerState:
         Args:
             round: The round, counted from 0.
         """
+        self.samples_clock = self.clock_after(round)
+
+    def clock_after(self, round: int) -> int:
+        """Return the value to which `end_round` sets the sample clock in this round."""
         first, clock = self._origin
-        self.samples_clock = clock + (round + 1 - first) * self.num_peers * self.batch_size * self.local_steps
+        return clock + (round + 1 - first) * self.num_peers * self.batch_size * self.local_steps
 
     @property
     def num_parameters(self) -> int:
@@ -243,6 +247,12 @@ class Algorithm(ABC):
     #: Whether the algorithm converges on a topology whose edges change from round to round.
     supports_varying_topology: ClassVar[bool] = False
 
+    #: Whether a built-in topology may change when peers are lost or join. State for each neighbour then needs `retain_neighbors`.
+    supports_healing: ClassVar[bool] = False
+
+    #: Whether peers with ids from ``state.num_peers`` on may join. This also needs `supports_healing`.
+    supports_growth: ClassVar[bool] = False
+
     #: Whether the algorithm mixes with the edge weights of the topology. If False, Grapevine rejects a weighted topology.
     uses_edge_weights: ClassVar[bool] = True
 
@@ -316,6 +326,16 @@ class Algorithm(ABC):
         Raises:
             Exception: An override may raise any exception if the state is invalid. Grapevine then rejects the checkpoint.
         """
+
+    def retain_neighbors(self, peers: Collection[int]) -> None:  # noqa: B027, most algorithms have no state for an edge
+        """Discard the state of edges that are no longer in the graph. With `supports_healing`, it is called before each round.
+
+        Args:
+            peers: The peers with which this peer can still exchange.
+        """
+
+    def enable_carrying(self) -> None:  # noqa: B027, most algorithms can't
+        """Allow exchanges to continue in later rounds. Grapevine calls this before the first round, unless the options forbid it."""
 
     def free_memory(self) -> None:  # noqa: B027, most algorithms need none
         """Free memory that received broadcast messages take, without a change of the model. It is never called while `round` runs."""

@@ -76,7 +76,12 @@ class ClosingPolicy(ABC):
 
     #: Whether the policy needs the CLOSED message of each peer. Otherwise peers forward only the first one of each round.
     needs_every_message = True
+    #: If it does not need every message: whether it needs those of the neighbours, and of how many other peers per round.
+    needs_neighbors = False
+    sample_size = 0
     closed_sent_at: ClosedSentAt = "batch"
+    #: Whether a peer that is late because of a slow link gets extra time (allowance.py).
+    grants_allowance = False
 
     @abstractmethod
     def decide(self, view: RoundView, now: float) -> CloseReason | None:
@@ -87,12 +92,13 @@ class ClosingPolicy(ABC):
         return None
 
     def observe(self, seconds: float) -> None:  # noqa: B027, only adaptive time-outs need it
-        """Record that any peer has closed the round this many seconds after this peer began it."""
+        """Record that any peer has closed a round after this many seconds."""
 
 
 class First(ClosingPolicy):
     """The round ends when any peer has finished its batch. So no peer waits for a slow one."""
 
+    grants_allowance = True
     needs_every_message = False
 
     def decide(self, view: RoundView, now: float) -> CloseReason | None:
@@ -148,7 +154,11 @@ class OwnBatch(ClosingPolicy):
 class Quorum(ClosingPolicy):
     """The round ends when this peer has finished its batch, or a fraction of its reachable neighbours, at least one, has closed it."""
 
+    needs_every_message = False
+    needs_neighbors = True
+
     fraction: float
+    grants_allowance = True
 
     def decide(self, view: RoundView, now: float) -> CloseReason | None:
         if view.own_done:
@@ -164,13 +174,18 @@ class Deadline(ClosingPolicy):
     """The round ends when this peer has finished its batch, or after a time-out.
 
     Attributes:
-        seconds: The time-out. None: median + mads * MAD of the recent rounds of all peers, as soon as `warm_up` durations are known.
+        seconds: The time-out. None: median + mads * MAD of recent rounds of a sample of peers, once `warm_up` durations are known.
     """
+
+    needs_every_message = False
+    needs_neighbors = True
+    sample_size = 8
 
     seconds: float | None
     mads: float = 4.0
     warm_up: int = 8
     _recent: deque[float] = field(default_factory=lambda: deque(maxlen=64))
+    grants_allowance = True
 
     def timeout(self) -> float | None:
         """Return the time-out of a round in seconds. None if it is not known yet."""
@@ -211,7 +226,9 @@ class Patient(ClosingPolicy):
 
     def __init__(self, policy: ClosingPolicy, usual: Callable[[], float], limit: float) -> None:
         self.needs_every_message, self.closed_sent_at = policy.needs_every_message, policy.closed_sent_at
+        self.needs_neighbors, self.sample_size = policy.needs_neighbors, policy.sample_size
         self._policy, self._usual, self._limit = policy, usual, limit
+        self.grants_allowance = policy.grants_allowance
         self._due: dict[float, float] = {}  # the round's opening time -> its extended deadline
 
     def decide(self, view: RoundView, now: float) -> CloseReason | None:

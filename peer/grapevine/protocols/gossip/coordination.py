@@ -4,7 +4,7 @@ The daemon and the simulator pass in each event with the time, and a `Sender` fo
 
 - Records (members/records.py). From the records and its own links, a peer computes which peers participate in a round, and which it can
   reach.
-- CLOSED messages. Peers forward each of them once, or only the first one of each round if the closing policy needs no others.
+- CLOSED messages. Peers forward the first one of each round, and those others that the closing policy needs.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, Protocol
 
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
+from grapevine.members.dissemination import Dissemination, RecordSender
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import (
     MAX_BROKEN_LINKS,
@@ -27,26 +28,24 @@ from grapevine.members.records import (
     Proposal,
     State,
 )
+from grapevine.protocols.gossip.allowance import Allowance
 from grapevine.protocols.gossip.closing import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
+from grapevine.protocols.gossip.healer import Healer
 from grapevine_topology import RandomGraphSchedule, Schedule
+from grapevine_topology.healing import HealingSchedule
 
 #: If `receive_closed` returns one of these values, the round may end now, so the caller must call `decide`.
 MAY_END_ROUND: Final = ("new", "future")
 #: A neighbour that is more than this many rounds behind has missed CLOSED messages. This peer then sends it the newest ones again.
 STALE_ROUNDS: Final = 2
+#: This many CLOSED messages fit into one control message.
+MAX_CLOSED_IN_MESSAGE: Final = 2048
 
 
-class Sender(Protocol):
+class Sender(RecordSender, Protocol):
     """Sends control messages to the connected peers. Both methods return False if there is no connection or if its queue is full."""
 
-    def send_closed(self, peer: int, closed: Closed) -> bool: ...
-
-    def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
-        """Send records of peers, at most MAX_IN_MESSAGE.
-
-        Args:
-            at_once: False for periodic records, which must not delay other messages.
-        """
+    def send_closed(self, peer: int, *closed: Closed) -> bool: ...
 
 
 class Status(enum.StrEnum):
@@ -67,6 +66,8 @@ class Coordination:
         idle: The peers that compute no gradients. No peer waits for them.
         process: The id of this peer's process.
         all_train: Whether peers without a record count as training, which simulations assume.
+        healer: Keeps the graph in line with the live members. None if the graph is fixed.
+        on_view_change: Called after a change of the records or links. The driver must then call `heal` soon.
         closed_by: The peer that closed the last round first, according to the messages that have arrived.
         waited_for: The peers for which this peer waited last in the last round, after it had finished its own batch.
         has_begun: Whether another peer is training. Valid only until this peer starts training.
@@ -84,8 +85,12 @@ class Coordination:
     process: InitVar[int] = 0
     all_train: InitVar[bool] = False
 
+    allowance: Allowance = field(init=False)
     members: Members = field(init=False)
+    dissemination: Dissemination = field(init=False)
     closed: ClosedRounds = field(init=False)
+    healer: Healer | None = None
+    on_view_change: Callable[[], None] = lambda: None
     suspects: Suspects = field(default_factory=Suspects)
     links: dict[int, int] = field(default_factory=dict)  # peer -> the process at the other end
     new_links: set[int] = field(default_factory=set)  # those on which no exchange has started yet
@@ -102,6 +107,7 @@ class Coordination:
     _has_rounds: bool = field(init=False)
     _without_link: set[int] = field(default_factory=set)  # peers to which there should be a link
     _own_closed: int = -1
+    _reachable_at: dict[int, float] = field(default_factory=dict)
     _answered: dict[int, tuple[int, int]] = field(default_factory=dict)
     _newest_forwarded: int = -1
     _sent_closed: bool = False  # in the current round
@@ -114,14 +120,21 @@ class Coordination:
     _reached: set[int] | None = None  # the peers that participate and are reachable
     _missing: set[int] | None = None  # the reachable peers that the round waits for
     _connected: set[int] | None = None  # the members that are not lost
+    _connected_in: int = -1  # the round whose links gave `_connected`
 
     def __post_init__(self, process: int, all_train: bool) -> None:
         schedule = self.schedule
         self.members = Members(self.peer, schedule.num_peers, process=process, all_train=all_train)
-        if not isinstance(schedule, RandomGraphSchedule):
+        if isinstance(schedule, HealingSchedule):
+            self.healer = Healer(schedule, self.members)
+            if not schedule.redraws:
+                self.members.neighbors = lambda slot: schedule.original_links(0, slot)
+        elif not isinstance(schedule, RandomGraphSchedule):
             self.members.neighbors = lambda slot: schedule.links(0, slot)
         self.closed = ClosedRounds(window=16 + schedule.num_peers)
         self.closed_by, self._last_awaited = self.peer, (self.peer,)
+        self.dissemination = Dissemination(self.members, self.links, self.sender)
+        self.allowance = Allowance(self.round_timeout / 2)
         self._has_rounds = self.closing.closed_sent_at != "never"
 
     # the round
@@ -155,6 +168,11 @@ class Coordination:
         if own_done and not has_waited and self.closing.closed_sent_at == "batch":
             self._send_own_closed(now)
         reason = self.closing.decide(self, now)
+        if reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and self.closing.grants_allowance:
+            until = self.allowance.extend(self.round, self.opened_at, now)
+            if now < until:
+                wake_at = self.closing.wake_at(self)
+                return None, wake_at if wake_at is not None and now < wake_at < until else until
         last_awaited = self._last_awaited
         if reason is None:
             give_up_at = self.opened_at + self.round_timeout
@@ -168,6 +186,7 @@ class Coordination:
         if not self._sent_closed and reason is not CloseReason.PEER_CLOSED and self._has_rounds:
             self._send_own_closed(now)
         self.is_open = False
+        self.allowance.end_round(now, is_done=own_done)
         first = self.closed.first(self.round)
         self.closed_by = self.peer if first is None or self._was_first else first
         self.waited_for = last_awaited if has_waited else ()
@@ -179,8 +198,11 @@ class Coordination:
         self.closing.observe(now - self.opened_at)
         if self.round > self._own_closed:
             self._own_closed = self.round
-            if self._is_forwarded(self.round):
-                self._forward(Closed(self.peer, self.round), self.peer)
+            is_timed = self.own_done and self.closing.grants_allowance
+            closed = Closed(self.peer, self.round, now - self.opened_at if is_timed else 0.0)
+            self.allowance.observe_batch(self.round, closed.seconds)
+            if self._is_forwarded(closed) or self.closing.needs_neighbors:
+                self._forward(closed, self.peer)
 
     # the RoundView
 
@@ -214,7 +236,7 @@ class Coordination:
     def _update_reached(self) -> set[int] | None:
         """Return the peers that participate in this round and that control messages can reach. None: all peers."""
         if self._view_of != self.round:
-            self._view_of, self._reached, self._missing, self._connected = self.round, None, None, None
+            self._view_of, self._reached, self._missing = self.round, None, None
         if self._reached is None and not self.is_undisturbed:
             self._reached = self.members.reachable(self._linked(), self._graph_of(self.round), self._is_active)
         return self._reached
@@ -231,11 +253,28 @@ class Coordination:
         return members.all_train and len(members.held) == 1 and not members.own.broken_links and not self.suspects
 
     def _is_active(self, peer: int) -> bool:
-        return self.members.takes_part(peer, self.round) and peer not in self.suspects
+        is_in_graph = self.healer is None or peer in self.healer.schedule.members
+        return is_in_graph and self.members.takes_part(peer, self.round) and peer not in self.suspects
+
+    def heal(self, now: float) -> bool:
+        """Update the graph from the records, and return whether it has changed. Call this again at `healer.due_at`."""
+        assert self.healer is not None
+        rounds = range(max(self.round - 1, 0), self.round + 2)  # those whose CLOSED messages can be on their way
+        before = {(round, j) for round in rounds for j in self._neighbors(round) if self._is_active(j)}
+        has_changed = self.healer.update(self.connected(), self.round, now, has_rounds=self._has_rounds)
+        self._without_link |= self.healer.lost_neighbors(self.round)
+        self._update_links(now)
+        if has_changed:
+            self._view_changed()
+            new = {j for round in rounds for j in self._neighbors(round) if (round, j) not in before}
+            for peer in sorted(new & self.links.keys()):
+                self._send_newest(peer)
+        return has_changed
 
     def _view_changed(self) -> None:
         """Clear the cache after a change of the records, links or suspects. Note the peers for which the round no longer waits."""
         before, self._reached, self._missing, self._connected = self._missing, None, None, None
+        self.on_view_change()
         if self.members.own.state < State.TRAINING:
             self._look_for_beginning()
         if before and self.is_open and self._view_of == self.round and (removed := before - self._update_missing()):
@@ -246,18 +285,40 @@ class Coordination:
     def announce(self, state: State, now: float, **changes: Any) -> None:
         """Publish a new state, and other changed fields of the record. A peer that leaves does not participate in the current round."""
         self._publish(self.members.own._replace(state=state, **changes), now)
+        self.on_view_change()
         self._update_links(now)
 
     def publish_digest(self, digest: Digest, now: float) -> None:
+        """Publish a heartbeat. If those of distant peers do not arrive, a path of working links shows instead that they are alive."""
         self._publish(self.members.own._replace(digest=digest), now)
+        if self.dissemination.is_on_demand:
+            distant = self.connected() - self.links.keys()
+            self._reachable_at.update(dict.fromkeys(distant, now))
+            if not self.closing.needs_every_message:
+                for peer in distant.intersection(self.suspects):
+                    self._message_arrived(peer)
+
+    def request_statistics(self, now: float) -> None:
+        """Ask all peers to send their heartbeats to this peer for a while (members/watchers.py)."""
+        self._publish(self.members.own._replace(watch=self.members.own.watch + 1), now)
+
+    def _last_seen(self, peer: int) -> float:
+        published_at = self.members.held[peer].published_at
+        return max(published_at, self._reachable_at.get(peer, published_at))
 
     def publish_loop(self, loop: LoopProgress, now: float) -> None:
         self._publish(self.members.own._replace(loop=loop), now)
 
-    def propose(self, proposal: Proposal, now: float) -> None:
-        self._without_link.update(self.schedule.links(self.round, self.peer))
-        self._publish(self.members.own._replace(proposal=proposal), now)
+    def expect_links(self, peers: Collection[int], now: float) -> bool:
+        """Publish the missing links of the original schedule, and to these peers, as broken. Return whether that is a change."""
+        links = self.schedule.links if self.healer is None else self.healer.schedule.original_links
+        before = self.members.own.broken_links
+        self._without_link.update(peers, links(self.round, self.peer))
         self._update_links(now)
+        return self.members.own.broken_links != before
+
+    def propose(self, proposal: Proposal, now: float) -> None:
+        self._publish(self.members.own._replace(proposal=proposal), now)
 
     def follow_ring(self, members: Sequence[int]) -> None:
         """From now on, send CLOSED messages along the ring of these peers, and wait only for them."""
@@ -270,39 +331,23 @@ class Coordination:
     def claim_slot(self, now: float) -> None:
         """Take over the slot from the process of `members.rival`. Call this only after that process has ended."""
         if (change := self.members.outrank_rival(now)) is not None:
-            self._send_changes([change], now)
+            self.dissemination.send_changes([change], now)
 
     def _publish(self, member: Member, now: float) -> None:
         change = self.members.publish(member._replace(round=self.round), now)
         if change.is_urgent:
-            self._send_changes([change], now)
+            self.dissemination.send_changes([change], now)
 
     def _update_links(self, now: float) -> None:
-        """Publish the neighbours to which this peer has no connection, if they have changed."""
+        """Publish the neighbours to which this peer has no connection, and its links outside the original graph, if they have changed."""
         members = self.members
         self._without_link.difference_update(self._linked())
         broken = [j for j in self._without_link if members.runs(j)]
         links = tuple(sorted(broken)[:MAX_BROKEN_LINKS])
-        if links != members.own.broken_links:
-            self._publish(members.own._replace(broken_links=links), now)
+        extra = () if self.healer is None else self.healer.set_links(self._linked())
+        if (links, extra) != (members.own.broken_links, members.own.extra_links):
+            self._publish(members.own._replace(broken_links=links, extra_links=extra), now)
             self._view_changed()
-
-    def send_unsent(self, now: float) -> None:
-        """Send the records that wait for the next periodic message to all neighbours."""
-        for peer in self.schedule.links(self.round, self.peer):
-            self._send_records(peer, now, at_once=False)
-
-    def _send_changes(self, changes: Sequence[NewRecord], now: float) -> None:
-        slots = {change.after.slot for change in changes}
-        for peer in self.links:
-            self._send_records(peer, now, slots)
-
-    def _send_records(self, peer: int, now: float, only: set[int] | None = None, *, at_once: bool = True) -> bool:
-        """Send a neighbour one message with records that it does not have yet. Return whether there was such a message, and room for it."""
-        members = self.members.unsent(peer, now, only)
-        if is_sent := bool(members) and self.sender.send_members(peer, members, at_once=at_once):
-            self.members.sent(peer, members)
-        return is_sent
 
     # the beginning of training
 
@@ -326,6 +371,10 @@ class Coordination:
     def _begins_alike(self, member: Member) -> bool:
         own = self.members.own
         return member.start_clock == own.start_clock and member.loop.frozen == own.loop.frozen
+
+    def is_any_copying(self) -> bool:
+        """Return whether a reachable peer is making progress with a long copy of a state."""
+        return any(each.member.is_copying and slot in self.connected() for slot, each in self.members.held.items())
 
     def sources(self) -> list[int]:
         """Return the connected peers that train. If this peer has missed the beginning, it can copy the state of any of them."""
@@ -366,7 +415,7 @@ class Coordination:
         return [slot for slot in lost if slot not in held] + [
             slot
             for slot in lost
-            if slot in held and (self.members.has_left(slot) or now >= held[slot].published_at + SLOT_KEPT_SECONDS)
+            if slot in held and (self.members.has_left(slot) or now >= self._last_seen(slot) + SLOT_KEPT_SECONDS)
         ]
 
     def is_alive(self, peer: int) -> bool:
@@ -377,9 +426,9 @@ class Coordination:
 
     def connected(self) -> set[int]:
         """Return the peers to which a path of working links leads. It may use the links of all rounds, as records do."""
-        if self._connected is None or self._view_of != self.round:
-            self._update_reached()
-            links, round = self.schedule.links, self.round
+        round = self.round if self.healer is None or self.healer.schedule.redraws else 0
+        if self._connected is None or self._connected_in != round:
+            links, self._connected_in = self.schedule.links if self.healer is None else self.healer.links_of, round
             self._connected = self.members.reachable(self._linked(), lambda slot: links(round, slot), self.members.runs)
         return self._connected
 
@@ -400,27 +449,30 @@ class Coordination:
     # events
 
     def link_up(self, peer: int, process: int, now: float) -> bool:
-        """Handle a new link to a process of a peer, and send it all records. Return whether an earlier link had been lost."""
+        """Handle a new link to a process of a peer, and send it the records that it may lack. Return whether a link had been lost."""
         was_broken = peer in self._without_link
         self.links[peer] = process
         self.new_links.add(peer)
         self.suspects.mark_alive(peer)
         if self.members.own.round != self.round:
             self._publish(self.members.own, now)
-        self.members.link_up(peer)
-        while self._send_records(peer, now):
-            pass
+        self.dissemination.link_up(peer, now)
         self._send_newest(peer)
         self._view_changed()
         self._update_links(now)
         return was_broken
 
-    def link_down(self, peer: int, now: float) -> bool:
-        """Handle the end of a link. Return whether this is a new loss: the peer has not left, and is no suspect."""
+    def link_down(self, peer: int, now: float, *, is_released: bool = False) -> bool:
+        """Handle the end of a link. Return whether this is a new loss: the peer has not left, and is no suspect.
+
+        Args:
+            is_released: Whether the link was closed because it is not needed. It then does not count as broken.
+        """
         self.links.pop(peer, None)
         self.requests.pop(peer, None)  # the vector can't arrive any more
         self.members.link_down(peer)
-        self._without_link.add(peer)
+        if not is_released or peer in self._neighbors(self.round):
+            self._without_link.add(peer)
         self._view_changed()
         self._update_links(now)
         return not self.members.has_left(peer) and peer not in self.suspects
@@ -459,7 +511,7 @@ class Coordination:
         if urgent:
             self._view_changed()
             self._update_links(now)
-            self._send_changes(urgent, now)
+        self.dissemination.forward(sender, members, changes, now)
         for before, after in changes:
             if after.state is not State.TRAINING or not self._has_rounds:
                 continue
@@ -488,7 +540,8 @@ class Coordination:
     # `Closed` messages
 
     def _record_closed(self, closed: Closed, sender: int, now: float, *, is_message: bool = True) -> str:
-        peer, round = closed
+        peer, round, seconds = closed
+        self.allowance.observe_batch(round, seconds)
         is_new, why = self.closed.record(peer, round, self.round)
         if not is_new:
             return why
@@ -496,20 +549,21 @@ class Coordination:
             self._missing.discard(peer)
         if why == "new":
             self._last_awaited = (peer,)
-            if is_message and round == self.round and self.is_open:
-                self.closing.observe(now - self.opened_at)
+            if seconds or (is_message and round == self.round and self.is_open):
+                self.closing.observe(seconds or now - self.opened_at)
         if self.suspects and self.suspects.closed(peer, round):
             self._view_changed()
-        if is_message and why != "future" and self._is_forwarded(round):
+        if is_message and why != "future" and self._is_forwarded(closed):
             self._forward(closed, sender)
         return why
 
-    def _is_forwarded(self, round: int) -> bool:
+    def _is_forwarded(self, closed: Closed) -> bool:
         if self.closing.needs_every_message:
             return True
-        is_first = round > self._newest_forwarded
-        self._newest_forwarded = max(self._newest_forwarded, round)
-        return is_first
+        is_first = closed.round > self._newest_forwarded
+        self._newest_forwarded = max(self._newest_forwarded, closed.round)
+        size = self.closing.sample_size  # the sample rotates, and does not depend on the speeds of the peers
+        return is_first or (closed.peer + closed.round * size) % self.members.num_slots < size
 
     def _forward(self, closed: Closed, sender: int) -> None:
         """Send a CLOSED message to the neighbours in the graph of its round. With another graph, it might not reach all peers."""
@@ -518,11 +572,14 @@ class Coordination:
                 self.sender.send_closed(j, closed)
 
     def _send_newest(self, peer: int) -> None:
+        """Send a neighbour the newest CLOSED messages that it needs, in one batch."""
+        batch = [Closed(origin, round) for origin, round in self.closed.newest.items() if origin != peer]
+        if batch and not self.closing.needs_every_message:
+            batch = [max(batch, key=lambda closed: closed.round)]
         if self._own_closed >= 0:
-            self.sender.send_closed(peer, Closed(self.peer, self._own_closed))
-        for origin, round in self.closed.newest.items():
-            if origin != peer:
-                self.sender.send_closed(peer, Closed(origin, round))
+            batch.insert(0, Closed(self.peer, self._own_closed))
+        for start in range(0, len(batch), MAX_CLOSED_IN_MESSAGE):
+            self.sender.send_closed(peer, *batch[start : start + MAX_CLOSED_IN_MESSAGE])
 
     def _neighbors(self, round: int) -> tuple[int, ...]:
         return self._graph_of(round)(self.peer)

@@ -5,11 +5,12 @@ into the generator. So an algorithm needs no clock, socket or thread.
 
     effect                    answer
     Accumulate, FinishStep    Accumulated
-    ComputeShard               Accumulated
-    AllReduceGradient                     BatchGradient, or ExtraSamples
+    ComputeShard              Accumulated
+    AllReduceGradient         BatchGradient, or ExtraSamples
     Exchange, Gather, Reply   Inbox
     Publish                   Inbox, empty
-    Both                      (Accumulated, Inbox)
+    Mix                       MixResult
+    Both                      (Accumulated, Inbox or MixResult)
     Either                    EitherAnswer
     GetView                   View or None
 """
@@ -135,6 +136,24 @@ class Exchange(NamedTuple):
         )
 
 
+class Mix(NamedTuple):
+    """Effect: swap models with neighbours, without waiting for slow links (carrying.py).
+
+    The answer has the exchanges that have completed, also those of earlier rounds.
+
+    Attributes:
+        send: The encoded model for each neighbour. It must not change until the answer.
+        weights: The mixing weight of each neighbour in this round's plan.
+        only_collects: Whether to send nothing and answer at once.
+        keeps_in_step: Whether to wait for a neighbour that has not begun its end yet, so that only a slow link makes an exchange late.
+    """
+
+    send: Mapping[int, Tensor]
+    weights: Mapping[int, float]
+    only_collects: bool = False
+    keeps_in_step: bool = False
+
+
 class Gather(NamedTuple):
     """Effect: receive vectors from several peers, each of which then waits for a `Reply`.
 
@@ -184,7 +203,7 @@ class Both(NamedTuple):
     """Effect: compute gradients and exchange vectors at the same time. The answer comes when both have ended."""
 
     accumulate: Accumulate
-    exchange: Exchange | Gather
+    exchange: Exchange | Gather | Mix
 
 
 class Either(NamedTuple):
@@ -215,6 +234,7 @@ Effect: TypeAlias = (
     | ComputeShard
     | AllReduceGradient
     | Exchange
+    | Mix
     | Gather
     | Reply
     | Publish
@@ -292,7 +312,41 @@ class Inbox(NamedTuple):
     lost: Mapping[int, str] = MappingProxyType({})
 
 
-Answer: TypeAlias = Accumulated | BatchGradient | ExtraSamples | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View
+class ModelPair(NamedTuple):
+    """The two vectors of a completed exchange, the weight on which both ends agree, and the staleness in rounds."""
+
+    sent: Tensor
+    received: Tensor
+    weight: float
+    staleness: int
+
+
+class MixResult(NamedTuple):
+    """The result of `Mix`. Its vectors are valid until the next `Mix`.
+
+    Attributes:
+        pairs: The completed exchanges, by neighbour.
+        lost: The neighbours whose exchange was dropped, with the reasons.
+        busy: The neighbours that the next `Mix` must leave out.
+        waiting: The neighbours that the next `Mix` must include, because they have started an exchange.
+    """
+
+    pairs: Mapping[int, ModelPair]
+    lost: Mapping[int, str]
+    busy: frozenset[int]
+    waiting: frozenset[int]
+
+
+Answer: TypeAlias = (
+    Accumulated
+    | BatchGradient
+    | ExtraSamples
+    | Inbox
+    | MixResult
+    | tuple[Accumulated, Inbox | MixResult]
+    | EitherAnswer
+    | View
+)
 
 T = TypeVar("T")
 #: A part of a round: it yields effects, gets their answers, and returns a T.

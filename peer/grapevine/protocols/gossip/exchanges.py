@@ -1,13 +1,13 @@
 """The exchanges of one peer with its neighbours: with whom it opens one, which vectors have arrived, and when it gives up.
 
-`RoundInterpreter` (host.py) uses this module for the effects `Exchange`, `Gather` and `Reply`.
+`RoundInterpreter` (host.py) uses this module for the effects `Exchange`, `Gather` and `Reply`, and carrying.py for `Mix`.
 The daemon or the simulator transfers the vectors.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from torch import Tensor
@@ -15,6 +15,7 @@ from torch import Tensor
 from grapevine.protocols.gossip.algorithm import Algorithm
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.protocols.gossip.effects import Exchange, Gather, Inbox, Reply
+from grapevine_topology import RoundPlan
 
 
 class PeerExchange(Protocol):
@@ -33,20 +34,49 @@ class PeerExchange(Protocol):
     lost: str
     ended_at: float
 
-    def reply(self, vector: Tensor) -> None:
-        """Send the vector [k] of this peer in an exchange that `Carrier.open_request` has opened."""
+    @property
+    def progress_at(self) -> float:
+        """When data was last transferred. Minus infinity until the neighbour has begun the exchange."""
+
+    @property
+    def weights(self) -> tuple[float, float]:
+        """The mixing weights in the votes of this peer and of the neighbour. 0 stands for none."""
 
     def cancel(self, reason: str) -> None:
         """Give up the exchange. It may end later, and can still succeed if the neighbour already counts it."""
 
 
+class Request(PeerExchange, Protocol):
+    """An exchange in which this peer receives first."""
+
+    def reply(self, vector: Tensor) -> None:
+        """Send the vector [k] of this peer."""
+
+
+class CarriedExchange(PeerExchange, Protocol):
+    """An exchange that may outlive its round."""
+
+    @property
+    def remote_round(self) -> int:
+        """The round in which the neighbour has opened it."""
+
+    def carry(self, copy: Tensor, weight: float) -> None:
+        """Continue with a copy of the sent vector, and vote for this weight unless this peer has voted already."""
+
+
 class Carrier(Protocol):
     """Transfers the vectors of one peer. Without a link to a neighbour, an exchange fails with the reason `link_down`."""
 
-    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> Sequence[PeerExchange]:
-        """Open the exchanges of an effect with these peers."""
+    def open_exchanges(self, round: int, effect: Exchange, peers: Mapping[int, float]) -> Sequence[PeerExchange]:
+        """Open the exchanges of an effect with these peers, each with the weight for its vote."""
 
-    def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> PeerExchange | None:
+    def open_carried(self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float) -> CarriedExchange:
+        """Open an atomic exchange that outlives its round. It pairs with the neighbour's next such exchange on the link."""
+
+    def offers(self) -> Mapping[int, int]:
+        """Return the neighbours that wait for `open_carried`, each with the round in which it has opened its end."""
+
+    def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> Request | None:
         """Open an exchange in which this peer receives a vector [size], the request, and replies later. Return None if the link has had
         an exchange for this round or a later one."""
 
@@ -65,16 +95,18 @@ class Exchanger:
         pending: The exchanges that must end before the algorithm gets its answer, by neighbour.
         expected: The requests that have not arrived yet, by neighbour.
         arrivals: (neighbour, time) for the requests that have arrived since the last call of `inbox`.
+        completed: The staleness of the exchanges that have brought a vector in this round, by neighbour.
     """
 
     def __init__(self, algorithm: Algorithm, coordination: Coordination, carrier: Carrier) -> None:
         self.pending: dict[int, PeerExchange] = {}
-        self.expected: dict[int, PeerExchange] = {}
+        self.expected: dict[int, Request] = {}
         self.arrivals: list[tuple[int, float]] = []
+        self.completed: dict[int, int] = {}
         self._algorithm = algorithm
         self._coordination = coordination
         self._carrier = carrier
-        self._arrived: dict[int, PeerExchange] = {}  # requests that wait for a reply, in the order of arrival
+        self._arrived: dict[int, Request] = {}  # requests that wait for a reply, in the order of arrival
         self._lost: dict[int, str] = {}  # failed exchanges that were in no answer yet
 
     def update(self, exchange: PeerExchange, now: float) -> bool:
@@ -103,7 +135,7 @@ class Exchanger:
 
     # Exchange
 
-    def open(self, effect: Exchange) -> Sequence[PeerExchange]:
+    def open(self, effect: Exchange, plan: RoundPlan) -> Sequence[PeerExchange]:
         """Open an exchange with each neighbour of the effect that participates in the round, and return these exchanges."""
         # An atomic exchange can fail after its vector has arrived. So the received vector must not change anything before the end.
         assert not (effect.atomic and effect.buffers)
@@ -111,7 +143,8 @@ class Exchanger:
         peers: Iterable[int] = {**effect.send, **effect.receive}
         if not coordination.is_undisturbed:
             peers = [peer for peer in peers if self._takes_part(peer, coordination.round)]
-        exchanges = self._carrier.open_exchanges(coordination.round, effect, peers)
+        weights = dict(zip(plan.neighbors, plan.weights, strict=False)) if effect.atomic else {}
+        exchanges = self._carrier.open_exchanges(coordination.round, effect, {j: weights.get(j, 0.0) for j in peers})
         for exchange in exchanges:
             if exchange.peer in coordination.new_links:
                 self._use_new_link(exchange.peer)
@@ -119,14 +152,33 @@ class Exchanger:
                 self.pending[exchange.peer] = exchange
         return exchanges
 
-    def results(self, exchanges: Iterable[PeerExchange]) -> Inbox:
-        """Return the received vectors and the losses of exchanges that have all ended."""
+    def open_carried(self, peer: int, vector: Tensor, buffer: Tensor, weight: float) -> CarriedExchange | None:
+        """Open an exchange that outlives its round. Return None if the neighbour does not participate in the round."""
+        coordination = self._coordination
+        if not (coordination.is_undisturbed or self._takes_part(peer, coordination.round)):
+            return None
+        if peer in coordination.new_links:
+            self._use_new_link(peer)
+        return self._carrier.open_carried(peer, coordination.round, vector, buffer, weight)
+
+    def offers(self) -> Mapping[int, int]:
+        return self._carrier.offers()
+
+    def results(self, exchanges: Iterable[PeerExchange], *, same_weights: bool = False) -> Inbox:
+        """Return the received vectors and the losses of exchanges that have all ended.
+
+        Args:
+            same_weights: Whether to drop an exchange whose ends have planned different weights, because their views of the graph differ.
+        """
         vectors = {}
         for exchange in exchanges:
             if exchange.lost:
                 self._drop(exchange.peer, exchange.lost)
+            elif same_weights and all(exchange.weights) and not math.isclose(*exchange.weights, rel_tol=1e-6):
+                self._drop(exchange.peer, "stale")
             elif exchange.vector is not None:
                 vectors[exchange.peer] = exchange.vector
+                self.completed.setdefault(exchange.peer, 0)
         return Inbox(vectors, self.take_losses())
 
     # Gather, Reply
@@ -176,7 +228,7 @@ class Exchanger:
         vectors = {peer: request.vector for peer, request in self._arrived.items() if request.vector is not None}
         return Inbox(vectors, self.take_losses())
 
-    def reply(self, effect: Reply) -> list[PeerExchange]:
+    def reply(self, effect: Reply) -> list[Request]:
         """Send the replies, and return the exchanges for which the algorithm waits. A peer whose exchange has failed gets no reply."""
         awaited = []
         for peer, vector in effect.send.items():
@@ -184,6 +236,8 @@ class Exchanger:
             if request is None:
                 continue
             request.reply(vector)
+            if request.vector is not None:
+                self.completed[peer] = 0
             if effect.waits:
                 awaited.append(request)
                 if request.ended_at == math.inf:

@@ -4,11 +4,14 @@ The mixing depends on `--wire-dtype`. W are the weights of the round, and Q(x) i
 
     fp32         x_i <- W_ii x_i + sum_j W_ij x_j
     bf16, fp16   x_i <- x_i + sum_j W_ij (Q(x_j) - Q(x_i)). One end of an edge adds what the other subtracts, so the mean is kept.
-    int8, top-k  only the changes of a vector are sent, as in CHOCO-SGD (replicas.py)"""
+    int8, top-k  only the changes of a vector are sent, as in CHOCO-SGD (replicas.py)
+
+Without a barrier, an exchange may complete in a later round (carrying.py). It then adds W_ij (x_j - x_i) of the models that were sent."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from types import MappingProxyType
 from typing import Any, ClassVar
 
 import torch
@@ -31,11 +34,14 @@ from grapevine.protocols.gossip.effects import (
     Exchange,
     Gather,
     Inbox,
+    Mix,
+    MixResult,
 )
 from grapevine.protocols.gossip.outliers import Outliers
 from grapevine.protocols.gossip.replicas import STAMP_BYTES, ReplicaMixing
 from grapevine.wire.compression import PIECE, WireFormat, pieces
 from grapevine_topology import RoundPlan
+from grapevine_topology.schedule import make_plan
 
 
 class PlainMixing:
@@ -49,11 +55,26 @@ class PlainMixing:
         """Return the exchange of the models with the neighbours of this round."""
         return Exchange.swap(plan.neighbors, self._x)
 
-    def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
-        """Average this peer's model with the received ones, in place, and return an `Update` that reports the work `done`."""
-        accepted, lost = self._outliers.filter_inbox(self._x, inbox)
-        self_weight, weights = mixing_weights(plan, accepted)
-        mix_(self._x, self_weight, weights, accepted)
+    def mix_(
+        self, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor] = MappingProxyType({})
+    ) -> Update:
+        """Average this peer's model with the received ones, in place, and return an `Update` that reports the work `done`.
+
+        Args:
+            late: For each exchange of an earlier round, the vector that this peer has sent.
+        """
+        x, accepted, lost = self._x, {}, dict(inbox.lost)
+        for j, theirs in sorted(inbox.vectors.items()):
+            if (why := self._outliers.refusal(j, late.get(j, x), theirs)) is None:
+                accepted[j] = theirs
+            else:
+                lost[j] = why
+        on_time = {j: theirs for j, theirs in accepted.items() if j not in late}
+        mix_(x, *mixing_weights(plan, on_time), on_time)
+        for j, weight in zip(plan.neighbors, plan.weights, strict=True):
+            if j in late and j in accepted:
+                for start, stop in pieces(x.numel()):
+                    x[start:stop].add_(accepted[j][start:stop] - late[j][start:stop], alpha=weight)
         return Update(done, lost, len(accepted), self._outliers.distance())
 
 
@@ -70,10 +91,12 @@ class RoundedMixing:
     def exchange(self, plan: RoundPlan) -> Exchange:
         return Exchange.swap(plan.neighbors, self._wire.encode(self._x, self._payload))
 
-    def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
+    def mix_(
+        self, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor] = MappingProxyType({})
+    ) -> Update:
         lost, accepted = dict(inbox.lost), []
         for j in sorted(inbox.vectors):
-            why = self._outliers.refusal_of_pieces(j, self._decoded(inbox.vectors[j]))
+            why = self._outliers.refusal_of_pieces(j, self._decoded(late.get(j, self._payload), inbox.vectors[j]))
             if why is None:
                 accepted.append(j)
             else:
@@ -81,16 +104,16 @@ class RoundedMixing:
         _, weights = mixing_weights(plan, dict.fromkeys(accepted))
         for j in accepted:
             at = 0
-            for mine, theirs in self._decoded(inbox.vectors[j]):
+            for mine, theirs in self._decoded(late.get(j, self._payload), inbox.vectors[j]):
                 self._x[at : at + mine.numel()].add_(theirs.sub_(mine), alpha=weights[j])
                 at += mine.numel()
         return Update(done, lost, len(accepted), self._outliers.distance())
 
-    def _decoded(self, payload: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    def _decoded(self, sent: Tensor, payload: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the decoded pieces of (the own model, that of a neighbour). They are valid until the next two are requested."""
         for start, stop in pieces(self._x.numel()):
             mine, theirs = self._scratch[0, : stop - start], self._scratch[1, : stop - start]
-            yield self._wire.decode_piece(self._payload, start, mine), self._wire.decode_piece(payload, start, theirs)
+            yield self._wire.decode_piece(sent, start, mine), self._wire.decode_piece(payload, start, theirs)
 
 
 def payload_bytes(wire: WireFormat, d: int) -> int:
@@ -102,7 +125,8 @@ class GossipAlgorithm(Algorithm):
     """The base class of algorithms in which peers average their models with their neighbours.
 
     Build `round` from `local_step` and `mix_with_neighbors`, or delegate to `gossip_round` or `adapt_then_combine`. These helpers apply
-    ``--wire-dtype``, tolerate dropped exchanges, and reject outliers and non-finite models.
+    ``--wire-dtype``, tolerate dropped exchanges, and reject outliers and non-finite models. Without a barrier, they do not wait for
+    a slow link if the algorithm `tolerates_staleness`.
 
     Args:
         state: The model, optimizer and settings of this peer. Available as ``self.state``.
@@ -120,19 +144,56 @@ class GossipAlgorithm(Algorithm):
     """
 
     wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32", "bf16", "fp16", "int8", "top-k")
+    supports_healing = True
+    supports_growth = True
+
+    #: Whether the helpers may finish an exchange in a later round, instead of waiting for it. Corrections that assume fresh averages, such
+    #: as that of Exact Diffusion, can then diverge. So for a plug-in that keeps state of its own, the default is False.
+    tolerates_staleness: ClassVar[bool] = True
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
         wire = state.wire.name
         kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
         self.mixing = kind(state, self.outliers)
+        self._last_mix: MixResult | None = None  # None if exchanges end with their round
+
+    def enable_carrying(self) -> None:
+        if self.tolerates_staleness:
+            self._last_mix = MixResult({}, {}, frozenset(), frozenset())
 
     def edges(self) -> Mapping[Any, Any]:
         return self.mixing.edges() if isinstance(self.mixing, ReplicaMixing) else {}
 
+    def retain_neighbors(self, peers: Collection[int]) -> None:
+        if isinstance(self.mixing, ReplicaMixing):
+            self.mixing.retain_neighbors(peers)
+
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:
         if isinstance(self.mixing, ReplicaMixing):
             self.mixing.restore_edges(edges)
+
+
+def model_exchange(algorithm: GossipAlgorithm, plan: RoundPlan) -> Exchange | Mix | None:
+    """Return the effect that swaps models in this round, or None if there is nothing to do. Pass its answer to `mix_models`."""
+    mixing, last = algorithm.mixing, algorithm._last_mix
+    if last is None:
+        return mixing.exchange(plan) if plan.neighbors else None
+    peers = tuple(sorted(last.waiting.union(plan.neighbors) - last.busy))
+    send = mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
+    return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)))
+
+
+def mix_models(algorithm: GossipAlgorithm, plan: RoundPlan, answer: Inbox | MixResult, done: Accumulated) -> Update:
+    """Mix the received models into this peer's model, and return an `Update` that reports the work `done`."""
+    if isinstance(answer, Inbox):
+        return algorithm.mixing.mix_(plan, answer, done)
+    algorithm._last_mix, pairs = answer._replace(pairs={}), answer.pairs.items()
+    planned = dict(zip(plan.neighbors, plan.weights, strict=True))
+    if (agreed := {**planned, **{j: pair.weight for j, pair in pairs}}) != planned:
+        plan = make_plan(plan.round, plan.peer, agreed)
+    inbox = Inbox({j: pair.received for j, pair in pairs}, answer.lost)
+    return algorithm.mixing.mix_(plan, inbox, done, {j: pair.sent for j, pair in pairs if pair.staleness})
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
@@ -150,9 +211,9 @@ def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
     """
     if algorithm.state.local_steps > 1:
         plan = plan.lazy()
-    exchange = algorithm.mixing.exchange(plan) if plan.neighbors else None
-    done, inbox = yield from accumulate_during(exchange)
-    update = algorithm.mixing.mix_(plan, inbox, done)
+    exchange = model_exchange(algorithm, plan)
+    done, answer = ((yield Accumulate()), Inbox({})) if exchange is None else (yield Both(Accumulate(), exchange))
+    update = mix_models(algorithm, plan, answer, done)
     local_step(algorithm, plan, done)
     return update
 
@@ -213,5 +274,11 @@ def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumu
     Returns:
         A generator for ``yield from``, whose result is the `Update` of the round.
     """
-    inbox: Inbox = (yield algorithm.mixing.exchange(plan)) if plan.neighbors else Inbox({})
-    return algorithm.mixing.mix_(plan, inbox, done)
+    earlier = Update(done)
+    if (last := algorithm._last_mix) is not None and last.busy:
+        # Exchanges have ended during the computation. Mixing them first frees their edges for this round.
+        earlier = mix_models(algorithm, plan, (yield Mix({}, {}, only_collects=True)), done)
+    exchange = model_exchange(algorithm, plan)
+    update = mix_models(algorithm, plan, Inbox({}) if exchange is None else (yield exchange), done)
+    distance = earlier.neighbor_distance if update.neighbor_distance is None else update.neighbor_distance
+    return Update(done, {**earlier.lost, **update.lost}, earlier.num_received + update.num_received, distance)

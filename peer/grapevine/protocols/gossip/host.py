@@ -20,8 +20,11 @@ from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
+from torch import Tensor
+
 from grapevine.members.deadlines import DeadlineBounds, NeighborDeadlines
 from grapevine.protocols.gossip.algorithm import Algorithm, RoundBroken, RoundGenerator, Update, zeros
+from grapevine.protocols.gossip.carrying import GRACE_FRACTION, GRACE_SECONDS, CarriedExchanges
 from grapevine.protocols.gossip.closing import CloseReason
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.protocols.gossip.effects import (
@@ -39,6 +42,8 @@ from grapevine.protocols.gossip.effects import (
     Gather,
     GetView,
     Inbox,
+    Mix,
+    MixResult,
     Publish,
     Reply,
     View,
@@ -48,7 +53,7 @@ from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.round import RoundReport, Timing
 from grapevine.protocols.gossip.views import StateId, Views
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine_topology import Schedule
+from grapevine_topology import RoundPlan, Schedule
 
 #: The pause between two attempts to copy the state of another member of the ring.
 RETRY_SECONDS: Final = 0.2
@@ -105,6 +110,14 @@ class WaitForExchanges:
 
 
 @dataclass(slots=True)
+class CopyVector:
+    """Action: copy a vector, which may take too long for an event loop."""
+
+    source: Tensor
+    target: Tensor
+
+
+@dataclass(slots=True)
 class CatchUp:
     """Action: copy the state `target` from one of the sources, and continue in this round. Without sources, this peer has the state
     already. The result is whether it has the state now."""
@@ -118,7 +131,7 @@ class CatchUp:
 #: None instead, which makes the trainer compute the shard as its next batch.
 Delegated: TypeAlias = Publish | ComputeShard | AllReduceGradient
 Wait: TypeAlias = WaitForChange | WaitForExchanges
-Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
+Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CopyVector | CatchUp | Delegated
 T = TypeVar("T")
 Actions: TypeAlias = Generator[Action, Any, T]
 
@@ -148,13 +161,19 @@ class RoundSettings:
         drains: Whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
         round_timeout: The value of `--round-timeout`, in seconds.
         start_timeout: The value of `--start-timeout`, in seconds.
-        bounds: The shortest and the longest time to wait for the vector of a neighbour.
+        bounds: The shortest and the longest time to wait until a neighbour begins an exchange.
+        max_staleness: For how many rounds an exchange of models may continue. With 0, it ends with its round.
+        max_rounds: The value of `--max-rounds`. The last round waits for all exchanges.
+        max_samples: The value of `--max-samples`, likewise.
     """
 
     drains: bool
     round_timeout: float
     start_timeout: float
     bounds: DeadlineBounds
+    max_staleness: int = 0
+    max_rounds: float = math.inf
+    max_samples: float = math.inf
 
     @property
     def agreement_timeout(self) -> float:
@@ -190,6 +209,9 @@ class RoundInterpreter:
     ) -> None:
         self.settings = settings
         self.exchanger = Exchanger(algorithm, coordination, carrier)
+        self.carried = CarriedExchanges(self.exchanger, settings.max_staleness)
+        if settings.max_staleness:
+            algorithm.enable_carrying()
         self.origin = 0.0
         self.is_stopping = self.is_sum_broken = False
         self.views = Views(coordination, algorithm.state_id) if isinstance(algorithm, RingAlgorithm) else None
@@ -203,6 +225,7 @@ class RoundInterpreter:
         self._deadlines = NeighborDeadlines(settings.bounds)
         self._now = 0.0
         self._actions: Actions[RoundReport]
+        self._plan: RoundPlan
         self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
         self._awaited: tuple[float, Callable[[], Collection[int]]] | None = None  # since when, and for whom
         self._close_reason = ""  # of a round whose batch is still open
@@ -230,7 +253,12 @@ class RoundInterpreter:
         if self.gradients is not None:
             self._driver.revoke(self.gradients.num_samples, "dropped" if isinstance(error, Superseded) else "abandoned")
         self.gradients = self._awaited = None
+        self.cancel_exchanges()
+
+    def cancel_exchanges(self) -> None:
+        """Cancel all exchanges, also those that would continue in the next round."""
         self.exchanger.cancel_all()
+        self.carried.cancel_all()
 
     def update_view(self, now: float) -> float | None:
         """Continue the agreement on the members of the ring. Return when to call this again, or None to wait for the next change."""
@@ -252,10 +280,15 @@ class RoundInterpreter:
         return peers(), now - since
 
     def deadline_seconds(self, peer: int) -> float:
-        """Return how many seconds this peer waits for the vector of a neighbour after it has finished its own computations of the round."""
+        """Return how many seconds this peer waits for a silent neighbour after it has finished its own computations of the round."""
         if self._algorithm.waits_whole_round_for(peer):
             return max(self.settings.bounds.most, self.settings.round_timeout)
         return self._deadlines.seconds(peer, self._driver.typical_round_seconds())
+
+    def _deadline(self, exchange: PeerExchange, since: float) -> float:
+        """Return when an exchange times out that this peer has needed since that time. A transfer that makes progress never does."""
+        stalled_at = exchange.progress_at + max(self.settings.bounds.most, self.settings.round_timeout)
+        return max(since + self.deadline_seconds(exchange.peer), stalled_at)
 
     # a round
 
@@ -265,9 +298,12 @@ class RoundInterpreter:
             while not (yield from self._agree(views)):
                 yield from self._catch_up(views, ends_round=False)
             views.begin_round()
-        plan = self._schedule.plan(coordination.round, coordination.peer)
+        plan = self._plan = self._schedule.plan(coordination.round, coordination.peer)
+        if coordination.healer is not None:
+            algorithm.retain_neighbors({*coordination.healer.schedule.partners, *self.carried.neighbors})
         self._driver.round_begins(plan.round)
         self.began = self._now
+        self.exchanger.completed.clear()
         self.computing = self.accumulating = self.exchanging = self.mixing = 0.0
         generator, answer = algorithm.round(plan), None
         while True:
@@ -278,6 +314,7 @@ class RoundInterpreter:
                 break
             answer = yield from self._execute(step)
         self.gradients = None
+        self.carried.rounds_trained += step.accumulated.num_samples > 0
         if step.dropped:
             self._driver.revoke(step.dropped, "dropped")
         if algorithm.broadcast is not None and not algorithm.broadcast.links:
@@ -286,16 +323,22 @@ class RoundInterpreter:
         total = self._now - self.began
         began = self.began - self.origin
         timing = Timing(began, total, self.computing, self.accumulating, self.exchanging, self.mixing)
+        coordination.allowance.observe_wait(plan.round, self.exchanging)
+        if "stale" in step.lost.values():
+            coordination.allowance.forfeit()
         coordination.round += 1
         if views is not None:
             views.state_is_whole()
             self._driver.update_view()
-        return RoundReport.of(plan, step, coordination, timing, algorithm.state)
+        report = RoundReport.of(plan, step, coordination, timing, algorithm.state, self.exchanger.completed)
+        return report._replace(is_carrying=True) if self.carried.neighbors else report
 
     def _execute(self, effect: Effect) -> Actions[Answer | None]:
         """Return the actions for an effect. Their result is the answer for the algorithm."""
         if isinstance(effect, Exchange):
-            return self._finish_exchanges(self.exchanger.open(effect))
+            return self._finish_exchanges(self.exchanger.open(effect, self._plan))
+        if isinstance(effect, Mix):
+            return self._begin_mix(effect)
         if isinstance(effect, Accumulate):
             return self._accumulate(effect)
         if isinstance(effect, Both):
@@ -382,14 +425,21 @@ class RoundInterpreter:
         self.gradients = done
         return done._replace(closed_at=self._now)
 
-    def _accumulate_and_exchange(self, effect: Both) -> Actions[tuple[Accumulated, Inbox]]:
-        if isinstance(effect.exchange, Gather):
+    def _accumulate_and_exchange(self, effect: Both) -> Actions[tuple[Accumulated, Inbox | MixResult]]:
+        finish: Actions[Inbox | MixResult]
+        if isinstance(effect.exchange, Mix):
+            finish = self._begin_mix(effect.exchange)
+        elif isinstance(effect.exchange, Gather):
             self.exchanger.expect(effect.exchange, self._now)
             finish = self._gather(effect.exchange)
         else:
-            finish = self._finish_exchanges(self.exchanger.open(effect.exchange))
+            finish = self._finish_exchanges(self.exchanger.open(effect.exchange, self._plan))
+        opened_at = self._now
         done = yield from self._accumulate(effect.accumulate)
-        return done, (yield from finish)
+        closed_at, received = self._now, (yield from finish)
+        if isinstance(effect.exchange, Exchange):
+            self._coordination.allowance.observe_overlap(closed_at - opened_at, self._now - closed_at)
+        return done, received
 
     def _accumulate_or_gather(self, effect: Gather) -> Actions[EitherAnswer]:
         """Let the trainer compute gradients until the batch is finished or enough requests have arrived, whichever is first."""
@@ -424,7 +474,58 @@ class RoundInterpreter:
             if not (exchange.lost or self._algorithm.waits_whole_round_for(exchange.peer)):
                 self._deadlines.observe(exchange.peer, max(exchange.ended_at - started, 0.0))
         self._count_wait(last, started)
-        return self.exchanger.results(exchanges)
+        return self.exchanger.results(exchanges, same_weights=True)
+
+    def _begin_mix(self, effect: Mix) -> Actions[MixResult]:
+        """Open the exchanges of a `Mix` now. Return the actions that follow the computation."""
+        round, peer = self._plan.round, self._plan.peer
+        self.carried.open(effect, round, max(len(self._schedule.links(round, peer)), len(effect.weights)))
+        return self._finish_mix(effect)
+
+    def _finish_mix(self, effect: Mix) -> Actions[MixResult]:
+        """Return the exchanges that have ended after a short wait, and carry the others into the next round."""
+        carried = self.carried
+        if not effect.only_collects:
+            has_waited = effect.keeps_in_step and (yield from self._wait_for_answers())
+            # A transfer that begins only now gets the time that it would have had during the computation.
+            yield from self._wait_for_models(self.accumulating / (GRACE_FRACTION if has_waited else 1.0))
+            while (copy := carried.next_copy()) is not None:
+                yield CopyVector(*copy)
+                carried.use_copy(*copy)
+            carried.carry()
+        return carried.collect(self._plan.round, self._deadlines.observe)
+
+    def _wait_for_answers(self) -> Actions[bool]:
+        """Wait until the neighbours have begun this round's exchanges, for at most the shortest deadline. Return whether any had not."""
+        started = self._now
+        until = started + max(self.settings.bounds.shortest, 2 * self._driver.typical_round_seconds())
+        while self.carried.has_unanswered() and self._now < until and self._coordination.neighbors_ahead() < 1:
+            self.check_stop()
+            yield WaitForChange(self._now + GRACE_SECONDS / 2)
+        self._count_wait(-1, started)
+        return self._now > started
+
+    def _wait_for_models(self, seconds: float) -> Actions[None]:
+        """Wait briefly for the edges that are usually on time, and then for the exchanges that can't be carried."""
+        carried, pending, started = self.carried, self.exchanger.pending, self._now
+        awaited, due_at = carried.close_round(started, seconds)
+        if self._coordination.neighbors_ahead() < 1:  # otherwise this peer has to catch up
+            pending.update({exchange.peer: exchange for exchange in awaited})
+        while not (self.is_stopping or (yield WaitForExchanges(due_at)) or self._now >= due_at):
+            pass
+        pending.clear()
+        carried.save_grace(due_at - self._now)
+        self.check_stop()
+        carried.cancel_stalled(self._now, self._deadline)
+        if overdue := carried.overdue(is_last_round=self._is_last_round()):
+            pending.update({exchange.peer: exchange for exchange in overdue})
+            yield from self._wait_for_pending()
+        last = max(overdue or awaited, key=lambda exchange: exchange.ended_at, default=None)
+        self._count_wait(-1 if last is None else last.peer, started)
+
+    def _is_last_round(self) -> bool:
+        round, settings = self._plan.round, self.settings
+        return round + 1 >= settings.max_rounds or self._algorithm.state.clock_after(round) >= settings.max_samples
 
     def _reply(self, effect: Reply) -> Actions[Inbox]:
         """Send other peers the replies to their requests. Return the reasons of the failed exchanges."""
@@ -443,8 +544,8 @@ class RoundInterpreter:
         while not has_ended:
             reason = "left" if self.is_stopping else "stale" if self.is_sum_broken else "deadline"
             until = math.inf
-            for peer, exchange in sorted(pending.items()):
-                deadline = started + self.deadline_seconds(peer)
+            for _, exchange in sorted(pending.items()):
+                deadline = self._deadline(exchange, started)
                 if reason != "deadline" or self._now >= deadline:
                     exchange.cancel(reason)
                 else:
@@ -462,7 +563,7 @@ class RoundInterpreter:
             self.check_stop()
             exchanger.drop_departed_peers()
             if self._now >= until:
-                deadlines = {peer: started + self.deadline_seconds(peer) for peer in sorted(expected)}
+                deadlines = {peer: self._deadline(expected[peer], started) for peer in sorted(expected)}
                 for peer in [j for j in deadlines if self._now >= deadlines[j]]:
                     exchanger.give_up(peer, "deadline")
                 until = min((deadlines[j] for j in expected), default=math.inf)
@@ -530,8 +631,11 @@ class RoundInterpreter:
                 why = f"peer {own.slot} and the others did not agree on the members of the ring within {timeout:g} s"
                 links = f"; it has no link to peers {', '.join(map(str, own.broken_links))}" if own.broken_links else ""
                 raise Fatal(ExitCode.LOST, why + links)
+            was_copying = self._coordination.is_any_copying()
             yield WaitForChange(until)
             self.check_stop()
+            if was_copying:
+                until = self._now + timeout
         return views.is_current
 
     def _catch_up(self, views: Views, *, ends_round: bool) -> Actions[bool]:

@@ -23,8 +23,9 @@ Memory: two vectors [d] and a payload for each edge, and the initial vector [d].
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, Final
 
 import torch
@@ -81,7 +82,10 @@ class ReplicaMixing:
         sizes = {j: payload.numel() for j, payload in sends.items()}
         return Exchange(phase=0, send=sends, receive=sizes, atomic=True, dtype=torch.uint8)
 
-    def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
+    def mix_(
+        self, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor] = MappingProxyType({})
+    ) -> Update:
+        """Mix the received changes. A late one needs no special care, because an edge keeps its payload until its exchange ends."""
         lost = dict(inbox.lost)
         weights = dict(zip(plan.neighbors, plan.weights, strict=True))
         for j in sorted(inbox.vectors):
@@ -123,6 +127,12 @@ class ReplicaMixing:
 
     def edges(self) -> Mapping[Any, Any]:
         return {j: [edge.own_replica, edge.neighbor_replica, edge.stamp] for j, edge in self._edges.items()}
+
+    def retain_neighbors(self, peers: Collection[int]) -> None:
+        """Free the replicas of all other edges. If such an edge returns, the stamps show whether its other end has done the same."""
+        for j in [j for j in self._edges if j not in peers]:
+            del self._edges[j]
+            self._outliers.forget(j)
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:
         for j, (mine, theirs, stamp) in edges.items():

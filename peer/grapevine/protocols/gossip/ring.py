@@ -305,6 +305,7 @@ class RingAlgorithm(Algorithm):
     delivery = Delivery.EVERY_MESSAGE
     sends_after_close = True
     sums_gradients = True
+    supports_healing = supports_growth = True
     whole_bytes: ClassVar[int] = WHOLE_BYTES
     wire_dtypes = ("fp32", "bf16", "fp16", "int8")
     saved_attributes: ClassVar[tuple[str, ...]] = ("finished_in",)

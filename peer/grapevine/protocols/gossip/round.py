@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import NamedTuple
 
 from grapevine.protocols.gossip.algorithm import PeerState, RoundGenerator, Update
@@ -40,6 +41,8 @@ class RoundReport(NamedTuple):
 
     Attributes:
         weight: How much the data of this peer counted in the update of the model (`data_weight`).
+        mixed: For each neighbour whose vector this round used, the staleness of the exchange in rounds.
+        is_carrying: Whether an unfinished exchange continues in the next round.
     """
 
     peer: int
@@ -58,10 +61,18 @@ class RoundReport(NamedTuple):
     timing: Timing
     dropped: int = 0
     weight: float = 0.0
+    mixed: Mapping[int, int] = MappingProxyType({})
+    is_carrying: bool = False
 
     @classmethod
     def of(
-        cls, plan: RoundPlan, update: Update, coordination: Coordination, timing: Timing, state: PeerState
+        cls,
+        plan: RoundPlan,
+        update: Update,
+        coordination: Coordination,
+        timing: Timing,
+        state: PeerState,
+        completed: Mapping[int, int],
     ) -> RoundReport:
         done = update.accumulated
         return cls(
@@ -81,6 +92,7 @@ class RoundReport(NamedTuple):
             timing,
             update.dropped,
             data_weight(update, state),
+            {peer: staleness for peer, staleness in completed.items() if peer not in update.lost},
         )
 
 

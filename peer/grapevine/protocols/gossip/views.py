@@ -25,10 +25,13 @@ from typing import Final, NamedTuple
 from grapevine.members.records import Proposal, State
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.protocols.gossip.effects import View
+from grapevine.protocols.gossip.ring_links import RingLinks
 from grapevine_topology.schedule import digest_of
 
 #: A member proposes a set only after it has stayed the same for this time. So the death of a peer needs only one epoch.
 SETTLE_SECONDS: Final = 0.05
+#: The same time if live peers may be hidden behind lost ones. A direct link is up by then, even if only the higher id dials.
+SEARCH_SECONDS: Final = 3.0
 #: The set must stay the same for this longer time if at least half of the members of the last view are missing. Then this peer itself was
 #: probably disconnected or suspended, and will have its links again soon. Until then it must not train alone.
 MINORITY_SECONDS: Final = 5.0
@@ -70,6 +73,7 @@ class Views:
         self.sources: list[int] = []
         self._coordination = coordination
         self._state = state
+        self._links = RingLinks(coordination)
         self._agreed: View | None = None  # the valid view of the epoch that this peer proposed last
         self._is_copying = False
         self._summing_from: StateId | None = None  # the state before the current all-reduce
@@ -151,7 +155,10 @@ class Views:
         if own.state not in (State.READY, State.TRAINING):
             self.view = None
             return None
-        wanted = self._reachable_ring()
+        rings, hidden = self._possible_rings(), self._links.hidden(self._last)
+        # Peers keep retrying the broken links of the larger rings, so that those left out can return.
+        self._links.request([*rings, self._last], hidden, now)
+        wanted = rings[-1]
         if wanted != self._wanted:
             self._wanted, self._since = wanted, now
         if self._is_copying or self._summing_from is not None:
@@ -162,9 +169,13 @@ class Views:
         newest = max(member.proposal.epoch for member, _ in coordination.members.held.values())
         is_behind = newest > own.proposal.epoch
         if is_behind or self._has_failed or self._hash(wanted) != own.proposal.members:
-            due = self._since + (MINORITY_SECONDS if self._is_minority() else SETTLE_SECONDS)
+            due = self._since + (
+                MINORITY_SECONDS if self._is_minority() else SEARCH_SECONDS if hidden else SETTLE_SECONDS
+            )
             if now < due:
                 return due
+            if (until := self._links.wait_until(wanted, now)) is not None:
+                return until
             self._agreed, self._has_failed = None, False
             epoch = newest if is_behind else newest + 1
             clock, finished_in = self._state()
@@ -197,18 +208,20 @@ class Views:
         before = [slot for slot in self._last or members.held if not members.has_left(slot)]
         return len(before) > 1 and 2 * len(set(before).intersection(self._wanted)) <= len(before)
 
-    def _reachable_ring(self) -> tuple[int, ...]:
-        """Return the peers that can form a ring now. If the link between two neighbours in it is broken, leave out one of the two."""
+    def _possible_rings(self) -> list[tuple[int, ...]]:
+        """Return the ring of all reachable peers, and then smaller ones that each omit one end of a broken link. The last one works."""
         coordination = self._coordination
         members, round = coordination.members, coordination.round
         ring = sorted(j for j in {coordination.peer, *coordination.connected()} if members.takes_part(j, round))
+        rings = [tuple(ring)]
         while len(ring) > 1:
             pairs = zip(ring, ring[1:] + ring[:1], strict=True)
             apart = {slot for pair in pairs if members.is_broken(*pair) for slot in pair}
             if not apart:
                 break
             ring.remove(max(apart, key=lambda i: (sum(members.is_broken(i, j) for j in ring), i)))
-        return tuple(ring)
+            rings.append(tuple(ring))
+        return rings
 
     def _proposal(self, slot: int) -> Proposal:
         member = self._coordination.members.get(slot)

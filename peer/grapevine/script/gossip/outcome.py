@@ -48,17 +48,19 @@ class Outcome:
     has_replaced: bool = False
     was_alone: bool = False
     _lost_earlier: set[int] = field(default_factory=set)
+    _split_earlier: str = ""
 
     def end_phase(self, averaged: MeanReport) -> None:
         """Remember the sites that this phase has lost. To the next phase, they look like sites that have never joined."""
         self._lost_earlier.update(each.site for each in averaged.missing if each.cause == "lost")
+        self._split_earlier = averaged.split or self._split_earlier
 
     def missing_sites(self, averaged: MeanReport) -> str:
-        """Return the notice for a run that ends without one of its sites, or an empty string.
+        """Return the notice for a run that ends without one of its sites or without a common model, or an empty string.
 
         A site whose script has ended its training normally is not missing. With `--min-peers`, neither is one that has never joined."""
         if not self.request.has_own_data:
-            return ""
+            return averaged.split or self._split_earlier
         allowed = {"", "ended"}
         if self.request.min_peers < self.request.options["peers"]:
             allowed.add("absent")
@@ -68,7 +70,7 @@ class Outcome:
             if cause not in allowed:
                 sites.append(f"peer {each.site} ({CAUSES[cause]})")
         if not sites and not averaged.num_lost:
-            return ""
+            return averaged.split or self._split_earlier
         names = " and ".join(sites) or f"{averaged.num_lost} of its sites"
         return f"{ENDED_WITHOUT} {names}; the script has the model of the remaining sites, and the exit code is {ExitCode.INCOMPLETE:d}"
 

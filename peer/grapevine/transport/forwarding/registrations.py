@@ -1,14 +1,14 @@
 """Keeps a peer registered at the forwarders that it can reach, and accepts the tunnels that they announce.
 
-A peer can't tell whether others can reach it, so each peer with a remote neighbour registers. That costs only keepalive pings."""
+A peer can't tell whether others can reach it, so each peer with a remote neighbour registers. That costs only heartbeats."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import grpc
@@ -17,6 +17,7 @@ import grpc.aio
 from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import is_local
 from grapevine.system.own_process import print_notice
+from grapevine.transport.forwarding.choice import GROUP_SIZE, choose_forwarders
 from grapevine.transport.forwarding.forwarder import MAX_TUNNELS
 from grapevine.transport.forwarding.tunnel import (
     CHUNK_BYTES,
@@ -27,10 +28,13 @@ from grapevine.transport.forwarding.tunnel import (
     route_to,
     splice,
 )
+from grapevine.transport.heartbeat import heartbeats
 from grapevine.wire import gossip_pb2 as wire
 
-#: A peer registers at this many members, besides the addresses that the user has given.
-MAX_FORWARDERS: Final = 8
+#: If a neighbour has had no direct link for this long, a peer registers at that neighbour's forwarders too.
+DIRECT_SECONDS: Final = 1.0
+#: Such registrations end this long after they were last needed.
+SEEK_SECONDS: Final = 30.0
 #: The delay before a failed registration is retried. If the forwarder is a peer, the delay grows with each failure.
 RETRY_SECONDS: Final = 0.25
 MAX_RETRY_SECONDS: Final = 10.0
@@ -59,6 +63,7 @@ class _Candidate:
     update: wire.ForwarderUpdate | None = None
     num_failures: int = 0
     retry_at: float = 0.0
+    tunnels: set[asyncio.Task[None]] = field(default_factory=set)
 
 
 class Registrations:
@@ -80,15 +85,21 @@ class Registrations:
         self._own, self._credentials, self._timeout, self._local_port = own, credentials, timeout, local_port
         self._given = {address: _Candidate() for address in given}
         self._members: dict[str, _Candidate] = {}
+        self._addresses: dict[int, str] = {}
+        self._indirect_since: dict[int, float] = {}
+        self._sought: dict[int, float] = {}  # peer -> until when its forwarders are needed
+        self._settled_for: object = None  # the needs that the current registrations meet
 
     @property
     def has_candidates(self) -> bool:
         return bool(self._given or self._members)
 
-    def set_members(self, addresses: Iterable[str]) -> None:
-        """Set the addresses of the other peers. All peers must use the same order, so that they choose the same forwarders."""
+    def set_members(self, addresses: Mapping[int, str]) -> None:
+        """Set the addresses of the other peers, by id."""
+        self._addresses = {peer: each for peer, each in sorted(addresses.items()) if each not in self._given}
+        self._settled_for = None
         active = {address: each for address, each in self._members.items() if each.task is not None}
-        new = {each: self._members.get(each, _Candidate()) for each in addresses if each not in self._given}
+        new = {each: self._members.get(each, _Candidate()) for each in self._addresses.values()}
         self._members = new | active
 
     def routes(self, peer: int) -> list[Route]:
@@ -105,21 +116,45 @@ class Registrations:
         # A forwarder at a loopback address is behind an ssh tunnel, often on a laptop, so it is the last resort.
         return [each for each in found if not is_local(each.forwarder)] or found
 
-    def renew(self, now: float) -> None:
-        """Start the registrations that are due. In a large cluster, use one peer per host, because a host's peers fail together."""
+    def seek(self, peer: int, now: float) -> None:
+        """Register at the forwarders of a peer for a while, so that `routes` can find it."""
+        self._sought[peer] = now + SEEK_SECONDS
+
+    def renew(self, now: float, direct: Iterable[int], indirect: Iterable[int]) -> None:
+        """Start the registrations that are due, and end those that are no longer needed.
+
+        Args:
+            direct: The neighbours with a direct link. This peer registers at those of other groups, so that they can call it.
+            indirect: The neighbours whose link is missing or forwarded.
+        """
         for address, candidate in self._given.items():
             if candidate.task is None and candidate.retry_at <= now:
                 self._start(address, candidate)
+        self._indirect_since = {peer: self._indirect_since.get(peer, now) for peer in indirect}
+        for peer, since in self._indirect_since.items():
+            if now >= since + DIRECT_SECONDS:
+                self.seek(peer, now)
+        self._sought = {peer: until for peer, until in self._sought.items() if now < until}
+        peers = {self._own.peer, *self._sought}
+        foreign = {peer for peer in direct if peer // GROUP_SIZE != self._own.peer // GROUP_SIZE}
+        if (peers, foreign) != self._settled_for:
+            self._settled_for = (peers, foreign) if self._register(peers, foreign, now) else None
 
-        def host_of(address: str) -> str:
-            return address.rpartition(":")[0] if len(self._members) > MAX_FORWARDERS else address
-
-        hosts = {host_of(address) for address, each in self._members.items() if each.task is not None}
-        for address, candidate in sorted(self._members.items(), key=lambda item: item[1].num_failures):
-            host = host_of(address)
-            if len(hosts) < MAX_FORWARDERS and host not in hosts and candidate.retry_at <= now:
-                hosts.add(host)
-                self._start(address, candidate)
+    def _register(self, peers: set[int], foreign: set[int], now: float) -> bool:
+        """Register at the forwarders of `peers`, and at the members `foreign`. Return whether nothing is left to do."""
+        failures = {address: each.num_failures for address, each in self._members.items() if each.retry_at <= now}
+        chosen = choose_forwarders(peers, self._addresses, failures)
+        chosen.update(self._addresses[peer] for peer in foreign if self._addresses.get(peer) in failures)
+        num_connecting = sum(each.task is not None and each.update is None for each in self._members.values())
+        registered = {address for address, each in self._members.items() if each.update is not None}
+        for address, candidate in self._members.items():
+            if candidate.task is None:
+                if address in chosen and num_connecting < len(chosen):
+                    num_connecting += 1
+                    self._start(address, candidate)
+            elif address not in chosen and chosen and chosen <= registered and not candidate.tunnels:
+                candidate.task.cancel()
+        return chosen == registered and len(failures) == len(self._members)
 
     async def close(self) -> None:
         tasks = [each.task for each in (self._given | self._members).values() if each.task is not None]
@@ -138,23 +173,24 @@ class Registrations:
             # The loss of a peer is reported elsewhere, and so is that of an ssh tunnel.
             if candidate.update is not None and not (candidate.update.HasField("forwarder") or is_local(address)):
                 print_notice(f"the connection to the forwarder at {address} was closed; reconnecting")
-        finally:
-            candidate.task = candidate.update = None
             candidate.num_failures += 1
             factor = 1 if address in self._given else candidate.num_failures
             candidate.retry_at = time.monotonic() + min(RETRY_SECONDS * factor, MAX_RETRY_SECONDS)
+        finally:
+            candidate.task = candidate.update = self._settled_for = None
 
     async def _stay_registered(self, channel: grpc.aio.Channel, candidate: _Candidate) -> None:
         register: grpc.aio.UnaryStreamMultiCallable[wire.Registration, wire.ForwarderUpdate] = channel.unary_stream(
             f"/{SERVICE}/Register", wire.Registration.SerializeToString, wire.ForwarderUpdate.FromString
         )
-        tunnels: set[asyncio.Task[None]] = set()
+        tunnels = candidate.tunnels
         try:
-            async for update in register(self._own):
-                candidate.update, candidate.num_failures = update, 0
-                for token in update.tokens[: MAX_TUNNELS - len(tunnels)]:
-                    tunnels.add(task := asyncio.create_task(self._accept(channel, token)))
-                    task.add_done_callback(tunnels.discard)
+            with heartbeats(channel):
+                async for update in register(self._own):
+                    candidate.update, candidate.num_failures = update, 0
+                    for token in update.tokens[: MAX_TUNNELS - len(tunnels)]:
+                        tunnels.add(task := asyncio.create_task(self._accept(channel, token)))
+                        task.add_done_callback(tunnels.discard)
         finally:
             for task in tunnels:
                 task.cancel()

@@ -12,6 +12,7 @@ import grpc.aio
 from grapevine.security.certificates import Credentials
 from grapevine.transport.grpc_channel import open_channel
 from grapevine.transport.grpc_stream import GrpcStream
+from grapevine.transport.heartbeat import heartbeats
 from grapevine.transport.message_stream import StreamClosed
 from grapevine.transport.pinning import certificate_to_pin, revoked_server
 
@@ -102,7 +103,7 @@ async def local_end(address: str, credentials: Credentials, timeout: float) -> A
     async def carry(socket: SocketStream) -> None:
         with suppress(OSError):
             async with await channel_to_forwarder(forwarder, credentials, timeout) as channel:
-                with open_stream(channel, "Connect", peer) as stream:
+                with heartbeats(channel), open_stream(channel, "Connect", peer) as stream:
                     await splice(socket, stream)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -75,8 +75,8 @@ def test_a_resume_skips_the_batches_that_it_can(machine: Start, open_end: OpenEn
     ("source", "reason"),
     [
         ("HiddenState", "state that Grapevine can't restore"),
-        pytest.param("cached", "keeps its batches", marks=pytest.mark.scripts),
-        pytest.param("validated", "LinAlgError with placeholder batches", marks=pytest.mark.scripts),
+        pytest.param("cached", "keeps its batches", marks=pytest.mark.nightly),
+        pytest.param("validated", "LinAlgError with placeholder batches", marks=pytest.mark.nightly),
     ],
 )
 def test_a_script_that_needs_its_batches_starts_again(

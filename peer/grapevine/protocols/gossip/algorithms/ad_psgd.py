@@ -55,6 +55,7 @@ UNAVAILABLE = ("suspect", "left", "link_down")
 
 class ADPSGD(Algorithm):
     name = "ad-psgd"
+    supports_healing = True
     uses_edge_weights = False
     sends_after_close = False
     has_rounds = False

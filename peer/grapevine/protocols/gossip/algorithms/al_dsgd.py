@@ -32,6 +32,7 @@ from typing import Final
 
 from torch import Tensor
 
+from grapevine.options.config import MAX_PEERS
 from grapevine.protocols.gossip.algorithm import (
     Algorithm,
     PeerState,
@@ -56,6 +57,8 @@ NUM_GRAPHS: Final = 3
 
 class ALDSGD(Algorithm):
     name = "al-dsgd"
+    supports_healing = True
+    supports_growth = True
     sends_after_close = True
     keeps_mean = False
     saved_attributes = ("loss",)
@@ -113,7 +116,7 @@ class ALDSGD(Algorithm):
 
     def _is_valid_header(self, payload: Tensor) -> bool:
         loss, degree = payload[-2:].tolist()
-        return bool(loss > -math.inf and 1 <= degree < self.state.num_peers)
+        return bool(loss > -math.inf and 1 <= degree < MAX_PEERS)
 
 
 def relabelled_graphs(options: ScheduleOptions) -> list[Topology]:

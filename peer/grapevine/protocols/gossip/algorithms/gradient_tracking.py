@@ -26,7 +26,7 @@ twice the length. d is the number of parameters and buffers, p the number of par
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -68,6 +68,7 @@ class _EdgeFlow:
 
 class GradientTracking(Algorithm):
     name = "gradient-tracking"
+    supports_healing = True
     sends_after_close = False
     vectors_in_payload = 2
     supports_varying_topology = True
@@ -92,6 +93,11 @@ class GradientTracking(Algorithm):
         self.gradient.copy_(edges["gradient"])
         for j, (z, count, missed) in edges["flows"].items():
             self._flows[j] = _EdgeFlow(zeros(self.tracker.numel()).copy_(z), int(count), int(missed))
+
+    def retain_neighbors(self, peers: Collection[int]) -> None:
+        """Take back the flow of each removed edge, as its other end does too. This keeps the conservation law."""
+        for j in [j for j in self._flows if j not in peers]:
+            self.tracker.sub_(self._flows.pop(j).z)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done, inbox = yield from accumulate_during(self._prepare_exchange(plan))

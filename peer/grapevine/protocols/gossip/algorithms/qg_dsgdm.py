@@ -34,6 +34,7 @@ class QGDSGDm(GossipAlgorithm):
     wire_dtypes = ("fp32", "bf16", "fp16")
     supports_varying_topology = True
     plain_sgd = True
+    tolerates_staleness = False  # the momentum would amplify late corrections
     saved_attributes = ("momentum",)
 
     def __init__(self, state: PeerState) -> None:

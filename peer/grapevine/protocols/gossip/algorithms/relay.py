@@ -34,6 +34,8 @@ MAX_WAITING_MESSAGES: Final = 64
 
 class RelaySGD(Algorithm):
     name = "relay"
+    supports_healing = True
+    supports_growth = True
     uses_edge_weights = False
     sends_after_close = False
     has_rounds = False

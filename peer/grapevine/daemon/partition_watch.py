@@ -1,0 +1,151 @@
+"""Collects one peer's evidence that its run is partitioned, or that its peers can't mix (protocols/gossip/partitions.py).
+
+The records can't tell a dead peer from one that trains on behind a cut. So this peer asks the address of each lost peer once. It asks soon
+after the loss, because the other part may have finished and exited by the end of the training.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.members.records import MAX_BROKEN_LINKS, State
+from grapevine.protocols.gossip.host import RoundInterpreter
+from grapevine.protocols.gossip.partitions import Split, StalledEdges, partitioned, unmixed
+from grapevine.protocols.gossip.round import RoundReport
+from grapevine.system.logs import event
+from grapevine.transport.client import PeerUnreachable
+
+log = logging.getLogger("grapevine.peer")
+
+CHECK_SECONDS: Final = 1.0
+#: A peer is asked when it has been lost for this long. By then, the graph has usually closed around dead peers.
+ASK_SECONDS: Final = 4.0
+#: The final mean waits until a partition is this old, because a forwarded link can take 8 s to come up.
+SETTLE_SECONDS: Final = 12.0
+#: A silent host counts as off once a majority has outlived it for this long. So hosts that fail one by one never add up to a partition.
+OUTLIVED_SECONDS: Final = 60.0
+#: The peers of a part share this many simultaneous questions, but each may ask one. Every question costs a new TLS connection.
+MAX_ASKED: Final = 32
+
+
+@dataclass(slots=True)
+class _Loss:
+    since: float
+    finding: Literal["", "running", "silent", "ended"] = ""
+
+
+class PartitionWatch:
+    """Tracks whether this peer shares a model with all others that train.
+
+    When a peer has completed its training, the run is about to end, and its graph falls apart. So later losses are ignored.
+    """
+
+    def __init__(self, control: ControlLinks, host: RoundInterpreter) -> None:
+        self._control, self._coordination, self._members = control, control.coordination, control.coordination.members
+        self._now = asyncio.get_running_loop().time
+        self._stalled = StalledEdges(control.peer, host)
+        self._losses: dict[int, _Loss] = {}
+        self._part = {control.peer}
+        self._unmixed: Split | None = None
+        self._is_running = False
+
+    async def run(self, seconds_before: float) -> None:
+        """Ask the lost peers, and log when a split begins. Never returns.
+
+        Args:
+            seconds_before: For how long the run had trained when this peer joined it.
+        """
+        self._stalled.seconds_before = seconds_before
+        self._is_running, before = True, None
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            self._stalled.see_wait(time.monotonic())
+            self._publish()
+            if (split := self.split()) and not before:
+                message = "peer %d: the run will fail if it ends like this: %s"
+                log.warning(message, self._control.peer, split.cause, extra=event("split", members=[*split.part]))
+            before, now = split, self._now()
+            for each in self._losses.values():
+                if each.finding == "silent" and not split and now >= each.since + OUTLIVED_SECONDS:
+                    each.finding = "ended"
+            due = [
+                (j, each) for j, each in self._losses.items() if not each.finding and now >= each.since + ASK_SECONDS
+            ]
+            due.sort(key=lambda each: (each[0] < self._control.peer, each[0]))  # so that not all ask the same peer
+            await asyncio.gather(*(self._ask(*each) for each in due[: max(MAX_ASKED // len(self._part), 1)]))
+
+    def add(self, report: RoundReport) -> None:
+        """Count a round, and publish the stalled edges if they have changed."""
+        if self._is_running:
+            self._stalled.add(report, lambda j: self._is_live(j) or self._is_complete(j))
+            self._publish()
+
+    def _publish(self) -> None:
+        own = self._members.own
+        if (stalled := (*self._stalled.ends[:MAX_BROKEN_LINKS],)) != own.stalled_edges:
+            self._control.announce(own.state, stalled_edges=stalled)
+
+    def split(self) -> Split | None:
+        """Return why the run fails if it ends now, or None."""
+        self._update()
+        return self._partitioned() or self._unmixed
+
+    def is_settled(self) -> bool:
+        """Return whether all lost peers were asked, and a partition has had time to heal."""
+        self._update()
+        if not all(each.finding for each in self._losses.values()):
+            return False
+        return not self._partitioned() or self._now() >= SETTLE_SECONDS + max(
+            each.since for each in self._losses.values()
+        )
+
+    def _partitioned(self) -> Split | None:
+        running, silent = (
+            [j for j, each in self._losses.items() if each.finding == name] for name in ("running", "silent")
+        )
+        return partitioned(self._part, running, silent)
+
+    def _is_live(self, peer: int) -> bool:
+        return peer in self._coordination.connected() and not self._members.has_left(peer)
+
+    def _is_complete(self, peer: int) -> bool:
+        return (member := self._members.get(peer)) is not None and member.is_complete
+
+    def _update(self) -> None:
+        if not self._is_running:
+            return
+        coordination, records = self._coordination, {j: each.member for j, each in self._members.held.items()}
+        training = {j for j, each in records.items() if each.state is State.TRAINING}
+        lost = training - coordination.connected() - {coordination.peer}
+        is_ending = any(each.is_complete for each in records.values())
+        self._losses = {
+            j: self._losses.get(j) or _Loss(self._now()) for j in lost if j in self._losses or not is_ending
+        }
+        if not is_ending:
+            self._part = training - lost | {coordination.peer}
+        if not any(records[j].stalled_edges for j in self._part):
+            self._unmixed = None
+        elif not is_ending:
+            self._unmixed = unmixed(
+                coordination.peer,
+                self._part,
+                lambda j: coordination.schedule.links(coordination.round, j),
+                lambda j: records[j].stalled_edges,
+                self._stalled.reasons.values(),
+            )
+
+    async def _ask(self, peer: int, loss: _Loss) -> None:
+        transport, member = self._control.transport, self._members.held[peer].member
+        with suppress(PeerUnreachable):
+            async with transport.donor(member.address, peer) as donor:
+                status = await donor.status()
+            is_same = (status.peer, status.process, int(status.state)) == (peer, member.process, State.TRAINING)
+            loss.finding = "running" if is_same else "ended"
+            return
+        loss.finding = "silent" if await transport.is_silent(member.address, peer) else "ended"

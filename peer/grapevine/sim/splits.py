@@ -1,0 +1,22 @@
+"""Finds out whether a simulated run ends without a common model. Unlike a real peer, the simulator knows the true graph."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from grapevine.protocols.gossip.partitions import Split, component, partitioned, unmixed
+from grapevine.sim.driver import SimPeer
+
+
+def find_split(peers: Mapping[int, SimPeer], usable: Callable[[int], Iterable[int]], now: float) -> Split | None:
+    """Return why the surviving `peers` have no common model, or None. `usable` returns the links that a peer has or may open."""
+    part = component(first := min(peers), peers, usable)
+    if split := partitioned(part, peers.keys() - part):
+        return split
+    for peer in peers.values():
+        peer.stalled.see_wait(now)
+    if not (reasons := [reason for peer in peers.values() for reason in peer.stalled.reasons.values()]):
+        return None
+    return unmixed(
+        first, peers, lambda i: peers[i].schedule.links(peers[i].round, i), lambda i: peers[i].stalled.ends, reasons
+    )

@@ -1,0 +1,92 @@
+"""Tests real peers with a slow link, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+import torch
+
+from grapevine.algorithms import Exchange, GossipAlgorithm, RoundGenerator, gossip_round
+from grapevine.transport.codec import HEADER_BYTES
+from grapevine_topology import RoundPlan
+from tests.daemon.rig import config
+from tests.virtual.cluster import VirtualCluster
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.schedule import Schedule
+from tests.virtual.trainer import run_peers
+
+
+class AlsoExplicit(GossipAlgorithm):
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        update = yield from gossip_round(self, plan)
+        inbox = yield Exchange.swap(plan.neighbors, torch.zeros(1), phase=1)
+        return update._replace(lost=inbox.lost)
+
+
+def train(transfer: float, seconds: float, **options: Any) -> VirtualCluster:
+    """Train with batches of one second. After 12 s, a model takes `transfer` seconds on each link of peer 0."""
+    chosen = config(chunks=2, chunk_seconds=0.5, max_rounds=None, **options)
+
+    async def main(loop: VirtualLoop) -> VirtualCluster:
+        cluster = VirtualCluster(Schedule(0, chosen, (), 0.0005, off_loop=True), loop)
+        first, *_ = [cluster.start(i) for i in range(chosen.peers)]
+        try:
+            await asyncio.sleep(12)
+            for j in range(1, chosen.peers):
+                for ends in ((0, j), (j, 0)):
+                    cluster.wiring._network(*ends).bandwidth = (HEADER_BYTES + first.models[0].nbytes) / transfer
+            for daemon in cluster.daemons:
+                daemon.reports.clear()
+            await asyncio.sleep(seconds)
+            for daemon in cluster.daemons:
+                carried, links = daemon.peer.runner.host.carried, 4 if "degree" in options else 2
+                assert len(carried.buffers) <= 2 * links * (2 if "degree" in options else 1)
+            cluster._check_exchanges()
+        finally:
+            await cluster.clean_up()
+        return cluster
+
+    return run_peers(main)
+
+
+def reports_of(cluster: VirtualCluster, peer: int) -> list[Any]:
+    return [report for report, _, _ in cluster.daemons[peer].reports.values()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"algorithm": "dpsgd"},
+        {"algorithm": "matcha", "wire_dtype": "bf16"},
+        {"algorithm": "choco-sgd"},
+        {"peers": 8, "topology": "random-regular", "degree": 2, "random_graph_every": 1},
+    ],
+    ids=["dpsgd", "matcha", "choco-sgd", "random"],
+)
+def test_a_slow_link_holds_up_no_peer(options: dict[str, Any]) -> None:
+    cluster = train(5, 30, **options)
+    for peer in range(cluster.num_peers):
+        assert sum(report.num_chunks for report in reports_of(cluster, peer)) >= 0.85 * 60
+    assert sum(staleness >= 3 for report in reports_of(cluster, 0) for staleness in report.mixed.values()) >= 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"closing": "barrier"}, {"algorithm": "qg-dsgdm"}, {"algorithm": "ad-psgd"}],
+    ids=["first", "barrier", "qg-dsgdm", "ad-psgd"],
+)
+def test_a_transfer_may_take_longer_than_the_timeout_for_a_silent_neighbor(options: dict[str, Any]) -> None:
+    reports = reports_of(train(22, 110, peers=2, **options), 0)
+    assert not any(report.lost for report in reports)
+    assert sum(report.num_received for report in reports) >= 2
+
+
+def test_a_plug_in_may_add_an_explicit_exchange_to_a_late_one() -> None:
+    reports = reports_of(train(2, 30, algorithm=f"{__name__}:AlsoExplicit", peers=3), 0)
+    assert len(reports) >= 8
+    assert not any(report.lost for report in reports)
+    assert sum(report.num_received for report in reports) >= 8
