@@ -25,6 +25,7 @@ from grapevine.monitoring.tracing import open_tracing
 from grapevine.options.config import Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
+from grapevine.system.allocator import release_free_memory
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.training.gradient_process import lower_priority
@@ -98,6 +99,8 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]
             warm_up(config, host.parts)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
+        if host.parts.task is not None:
+            release_free_memory()  # building and warming up the model has left about two copies of it
         if host.parts.trainer_kind == "process" and config.algorithm != "shared-batch" and host.parts.task is not None:
             lower_priority()  # with shared-batch or a script, the trainers wait for this process
         kill = getattr(signal, "SIGKILL", signal.SIGTERM)  # on Windows, SIGTERM has the same effect
