@@ -208,3 +208,18 @@ def test_closed_messages_reach_the_neighbours_without_a_flood(closing: str, most
     assert all(peer.closed_neighbors() == (2, 2) for peer in cluster.peers)
     assert all(len(peer.closed.newest) >= peer.closing.sample_size - 1 for peer in cluster.peers)
     assert cluster.sent["messages"] / 40 <= most
+
+
+def test_a_flapping_link_is_reported_as_broken_at_once_and_as_restored_with_the_next_heartbeat() -> None:
+    cluster = Timed(12)
+    peer, far = cluster.peers[0], cluster.peers[6].members
+    process, before = peer.links[1], peer.members.own.version
+    for _ in range(50):
+        peer.link_down(1, cluster.now)
+        assert peer.members.own.broken_links == (1,)
+        peer.link_up(1, process, cluster.now)
+    assert peer.members.own.version <= before + 3
+    cluster.wait(1)
+    assert far.is_broken(0, 1)
+    cluster.beat()
+    assert not far.is_broken(0, 1)

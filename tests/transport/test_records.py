@@ -157,3 +157,11 @@ def test_reasons_without_a_protobuf_field_are_left_out() -> None:
 )
 def test_a_record_with_invalid_links_is_dropped(links: tuple[LinkStatus, ...]) -> None:
     assert from_wire(to_wire([RECORD._replace(digest=DIGEST._replace(links=links))]), 2) == []
+
+
+def test_a_repeated_conversion_sees_every_change() -> None:
+    changes: list[dict[str, Any]] = [{}, {"age_seconds": 7.0}, {"age_seconds": 0.0}, {"checksums": (1,) * 32}, {}]
+    for change in changes:
+        record = RECORD._replace(**change)
+        assert from_wire(to_wire([record]), 2) == [record]
+    assert not from_wire(to_wire([RECORD]), 1)  # it names peer 1

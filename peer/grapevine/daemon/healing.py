@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import Final
 
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.members.records import State
@@ -11,6 +12,9 @@ from grapevine.protocols.gossip.healer import BATCH_SECONDS
 from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.peer")
+
+#: Above this number of peers, the pause between two updates of the graph grows in proportion.
+BATCH_PEERS: Final = 16
 
 
 def heal(control: ControlLinks) -> None:
@@ -34,4 +38,5 @@ async def keep_healing(control: ControlLinks) -> None:
     while healer is not None:
         heal(control)
         await changed.next(healer.due_at - asyncio.get_running_loop().time())
-        await asyncio.sleep(BATCH_SECONDS)
+        # An update traverses the whole graph, so a large cluster collects changes for longer.
+        await asyncio.sleep(BATCH_SECONDS * max(control.coordination.members.num_slots / BATCH_PEERS, 1.0))

@@ -4,7 +4,9 @@ A small cluster floods all records: urgent changes at once, and heartbeats with 
 traffic depends only on its degree:
 
 - Urgent changes of other peers are batched within a fixed budget of messages, as in SWIM (Das et al. 2002). After a quiet period, they
-  are forwarded at once. A peer's own changes never wait.
+  are forwarded at once.
+- A peer reports a broken link at once. If its other links change more than once per heartbeat interval, the next heartbeat reports them
+  together. That interval grows with the cluster, which limits the records per second while many peers repair the graph.
 - A heartbeat goes only to the neighbours, and to the peers that ask for it (members/watchers.py).
 - Neighbours compare checksums of their tables, on a new link and periodically. They send only the parts that differ (anti-entropy).
 """
@@ -63,6 +65,7 @@ class Dissemination:
         self._due: dict[int, dict[int, None]] = {}  # link -> the slots for its next messages, in order
         self._budgets: dict[int, Budget] = {}
         self._detours = Budget(2 * DETOURS_A_SECOND)
+        self._link_changes = Budget(1)
         self._leader = members.slot  # the peer with the highest round since the last heartbeat
         self._num_heartbeats = 0
         self._will_wake = False
@@ -83,6 +86,13 @@ class Dissemination:
     @property
     def _max_small(self) -> int:
         return MAX_SMALL_IF_FLOODED if self.needs_all_heartbeats else MAX_SMALL
+
+    def delays_link_change(self, now: float) -> bool:
+        """Return whether this peer's record should report a new or released link only with the next heartbeat."""
+        members = self._members
+        if not self._is_large or self.wake_at is None or members.own.state is not State.TRAINING:
+            return False
+        return not self._link_changes.take(publish_every(members.num_slots), now)
 
     # events
 

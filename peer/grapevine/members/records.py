@@ -144,6 +144,10 @@ class Member(NamedTuple):
     def has_left(self) -> bool:
         return self.state > State.TRAINING
 
+    def with_age(self, seconds: float) -> Member:
+        """Return a copy with another `age_seconds`. This runs for every record on every link, and is faster than `_replace`."""
+        return Member._make((*self[:-1], seconds))
+
     def is_newer_than(self, other: Member) -> bool:
         return (self.incarnation, self.version, self.process) > (other.incarnation, other.version, other.process)
 
@@ -350,7 +354,9 @@ class Members:
 
     def _as_of(self, slot: int, now: float) -> Member:
         member, published_at = self.held[slot]
-        return member._replace(age_seconds=min(max(now - published_at, 0.0), MAX_AGE_SECONDS), checksums=())
+        if member.checksums:
+            member = member._replace(checksums=())
+        return member.with_age(min(max(now - published_at, 0.0), MAX_AGE_SECONDS))
 
     # membership and reachability
 

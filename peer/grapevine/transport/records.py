@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from typing import NamedTuple
 
 from grapevine.members.absence import Absence
 from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
@@ -31,8 +31,30 @@ _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}
 
 
+class _Converted(NamedTuple):
+    """A record and its serialized message, both with an age of 0.
+
+    Attributes:
+        valid_for: The number of peers for which the record was validated, if it was received.
+    """
+
+    member: Member
+    data: bytes
+    valid_for: int | None = None
+
+
+#: The last conversion for each slot. A flooded record arrives and leaves on several links, and converting it costs more than sending it.
+_converted: dict[int, _Converted] = {}
+
+
 def to_wire(members: Iterable[Member]) -> wire.Members:
-    return wire.Members(members=map(_encode, members))
+    message = wire.Members()
+    for member in members:
+        last, ageless = _converted.get(member.slot), member.with_age(0.0)
+        if last is None or last.member != ageless:
+            last = _converted[member.slot] = _Converted(ageless, _encode(ageless).SerializeToString())
+        message.members.add(age_seconds=member.age_seconds).MergeFromString(last.data)
+    return message
 
 
 def from_wire(message: wire.Members, num_peers: int) -> list[Member]:
@@ -40,23 +62,27 @@ def from_wire(message: wire.Members, num_peers: int) -> list[Member]:
     return valid_members(message.members, num_peers) if len(message.members) <= MAX_IN_MESSAGE else []
 
 
-def valid_members(members: Iterable[wire.Member], num_peers: int) -> list[Member]:
+def valid_members(messages: Iterable[wire.Member], num_peers: int) -> list[Member]:
     valid = []
-    for member in members:
-        age, member.age_seconds = member.age_seconds, 0.0
-        decoded = _parse(member.SerializeToString(), num_peers)
-        member.age_seconds = age
-        if decoded is not None and 0 <= age <= MAX_AGE_SECONDS:
-            valid.append(decoded._replace(age_seconds=age))
+    for message in messages:
+        age, message.age_seconds = message.age_seconds, 0.0
+        member = _validated(message, num_peers)
+        message.age_seconds = age
+        if member is not None and 0 <= age <= MAX_AGE_SECONDS:
+            valid.append(member.with_age(age))
     return valid
 
 
-@lru_cache(maxsize=128)
-def _parse(data: bytes, num_peers: int) -> Member | None:
-    """Return a record, or None if it is invalid. The result is cached, because a flooded record arrives on several links."""
-    message = wire.Member.FromString(data)
-    member = _decode(message) if message.state in _STATES else None
-    return member if member is not None and invalid_member_field(member, num_peers) is None else None
+def _validated(message: wire.Member, num_peers: int) -> Member | None:
+    """Return the record in a message, or None if it is invalid."""
+    message.DiscardUnknownFields()  # their size has no limit, so they must not be stored or forwarded
+    last, data = _converted.get(message.slot), message.SerializeToString(deterministic=True)
+    if last is not None and last.valid_for == num_peers and last.data == data:
+        return last.member
+    if message.state not in _STATES or invalid_member_field(member := _decode(message), num_peers):
+        return None
+    _converted[member.slot] = _Converted(member, data, num_peers)
+    return member
 
 
 def _encode(member: Member) -> wire.Member:

@@ -291,6 +291,7 @@ class Coordination:
     def publish_digest(self, digest: Digest, now: float) -> None:
         """Publish a heartbeat. If those of distant peers do not arrive, a path of working links shows instead that they are alive."""
         self._publish(self.members.own._replace(digest=digest), now)
+        self._update_links(now, may_wait=False)
         if self.dissemination.is_on_demand:
             distant = self.connected() - self.links.keys()
             self._reachable_at.update(dict.fromkeys(distant, now))
@@ -338,16 +339,19 @@ class Coordination:
         if change.is_urgent:
             self.dissemination.send_changes([change], now)
 
-    def _update_links(self, now: float) -> None:
+    def _update_links(self, now: float, *, may_wait: bool = True) -> None:
         """Publish the neighbours to which this peer has no connection, and its links outside the original graph, if they have changed."""
         members = self.members
         self._without_link.difference_update(self._linked())
         broken = [j for j in self._without_link if members.runs(j)]
         links = tuple(sorted(broken)[:MAX_BROKEN_LINKS])
         extra = () if self.healer is None else self.healer.set_links(self._linked())
-        if (links, extra) != (members.own.broken_links, members.own.extra_links):
-            self._publish(members.own._replace(broken_links=links, extra_links=extra), now)
-            self._view_changed()
+        if (links, extra) == (members.own.broken_links, members.own.extra_links):
+            return
+        if may_wait and set(links).issubset(members.own.broken_links) and self.dissemination.delays_link_change(now):
+            return
+        self._publish(members.own._replace(broken_links=links, extra_links=extra), now)
+        self._view_changed()
 
     # the beginning of training
 
