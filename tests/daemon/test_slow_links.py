@@ -42,6 +42,7 @@ def train(transfer: float, seconds: float, **options: Any) -> VirtualCluster:
             await asyncio.sleep(seconds)
             for daemon in cluster.daemons:
                 carried, links = daemon.peer.runner.host.carried, 4 if "degree" in options else 2
+                assert len(daemon.peer.runner.carrier.inboxes) <= links
                 assert len(carried.buffers) <= 2 * links * (2 if "degree" in options else 1)
             cluster._check_exchanges()
         finally:
@@ -76,13 +77,15 @@ def test_a_slow_link_holds_up_no_peer(options: dict[str, Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [{}, {"closing": "barrier"}, {"algorithm": "qg-dsgdm"}, {"algorithm": "ad-psgd"}],
+    [{}, {"closing": "barrier", "peers": 5}, {"algorithm": "qg-dsgdm"}, {"algorithm": "ad-psgd"}],
     ids=["first", "barrier", "qg-dsgdm", "ad-psgd"],
 )
 def test_a_transfer_may_take_longer_than_the_timeout_for_a_silent_neighbor(options: dict[str, Any]) -> None:
-    reports = reports_of(train(22, 110, peers=2, **options), 0)
-    assert not any(report.lost for report in reports)
-    assert sum(report.num_received for report in reports) >= 2
+    cluster = train(22, 110, **{"peers": 2, **options})
+    for peer in range(cluster.num_peers):
+        reports = reports_of(cluster, peer)
+        assert not any(report.lost for report in reports)
+        assert sum(report.num_received for report in reports) >= 2
 
 
 def test_a_plug_in_may_add_an_explicit_exchange_to_a_late_one() -> None:

@@ -163,8 +163,6 @@ async def test_no_edge_is_lost_if_rounds_are_cut_short_and_vectors_compressed(al
         assert summary.samples_started == (
             summary.samples + summary.samples_redone + summary.samples_nonfinite + summary.samples_abandoned
         )
-    for peer in rig.peers:
-        assert len(peer.runner.carrier.inboxes) <= 2
 
 
 @pytest.mark.slow

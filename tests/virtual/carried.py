@@ -6,18 +6,21 @@ import time
 from collections import defaultdict
 from typing import Any, NamedTuple
 
+from torch import Tensor
+
 from grapevine.daemon.peer import Peer
 from grapevine.protocols.gossip.effects import MixResult
 
 
 class End(NamedTuple):
-    """The result of an exchange at one peer. round: when it was mixed. weight: 0 if it was dropped."""
+    """The result of an exchange at one peer. round: when it was mixed. weight: 0 if it was dropped. change: what it added."""
 
     peer: int
     round: int
     weight: float
     opened_at: float
     ended_at: float
+    change: Tensor | int
 
 
 class CarriedLog:
@@ -34,18 +37,16 @@ class CarriedLog:
             for j, handle in handles.items():
                 if j not in result.busy and handle.link is not None:
                     link = handle.link.session.tag_in ^ handle.link.session.tag_out
-                    weight = result.pairs[j].weight if j in result.pairs else 0.0
-                    end = End(peer.peer, round, weight, handle._opened_at, time.monotonic())
+                    weight = pair.weight if (pair := result.pairs.get(j)) else 0.0
+                    change = weight * (pair.received - pair.sent) if pair else 0
+                    end = End(peer.peer, round, weight, handle._opened_at, time.monotonic(), change)
                     self.exchanges[link, handle.key].append(end)
             return result
 
         carried.collect = record
 
-    def unbalanced_rounds(self, first: int, last: int) -> set[int]:
-        """Return the rounds in this range after which only one end has mixed some exchange."""
-        unbalanced: set[int] = set()
-        for ends in self.exchanges.values():
-            rounds = sorted(end.round for end in ends if end.weight)
-            if rounds and rounds[-1] >= first:
-                unbalanced.update(range(rounds[0], rounds[1] if len(rounds) > 1 else last + 1))
-        return unbalanced
+    def one_sided_change(self, round: int, first: int) -> Tensor | int:
+        """Return the sum of what only one end of an exchange has added by this round, unless both ended before round `first`."""
+        recent = (ends for ends in self.exchanges.values() if max(end.round for end in ends) >= first)
+        mixed = ([end.change for end in ends if end.round <= round] for ends in recent)
+        return sum(changes[0] for changes in mixed if len(changes) == 1)

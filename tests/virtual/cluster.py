@@ -468,10 +468,10 @@ class VirtualCluster:
     def _check_mean(self, first: int) -> None:
         """Check that averaging does not change the mean of the models. first: the first round without training."""
         rounds = set.intersection(*(set(daemon.models) for daemon in self.current.values()))
-        rounds -= self.carried.unbalanced_rounds(first, max(rounds))
         means = {k: torch.stack([d.models[k] for d in self.current.values()]).mean(0) for k in rounds if k >= first}
+        means = {k: mean - self.carried.one_sided_change(k, first) / len(self.current) for k, mean in means.items()}
+        start = means[min(means)]
         for k, mean in sorted(means.items()):
-            start = means[min(means)]
             if not torch.allclose(mean, start, rtol=1e-4, atol=1e-4):
                 raise InvariantViolated(f"averaging changed the mean of the models from {start} to {mean} in round {k}")
 
