@@ -16,7 +16,7 @@ from grapevine.checkpoints import script_checkpoints as files
 from grapevine.cli.export_script import checkpoints_in, newest_state
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue
-from grapevine.script.shared_calls.recovery.sources import SourceDigests
+from grapevine.script.recovery.sources import SourceDigests
 from grapevine.system.exit_codes import ConfigError
 
 MESSAGES: list[LogEntry | SharedValue] = [SharedValue(7, True, b"order"), LogEntry((1, 0), "call", data=b"result")]

@@ -11,6 +11,8 @@ import pytest
 import torch
 
 from grapevine.channel.shared_batches import Ready
+from grapevine.options.request import ClusterRequest
+from grapevine.script.engine import ScriptContext
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 from tests.ports import free_address
 from tests.script.machines import Start
@@ -62,7 +64,8 @@ def test_a_fault_between_the_two_sums_leaves_equal_weights(machine: Start, fault
 )
 def test_the_leader_learns_the_bytes_that_travel(ratio: float, num_bytes: int, fix: str) -> None:
     daemon = Mock(allocate=torch.zeros, receive=lambda: None, num_others=0, must_export=False)
-    (loop := SplitLoop(daemon, seed=0, ratio=ratio)).activate()
+    request = ClusterRequest([], seed=0, options={"compress": bool(ratio), "compress_ratio": ratio})
+    (loop := SplitLoop(ScriptContext(daemon, request, optimizers=[]))).activate()
     try:
         model = torch.nn.Linear(512, 512, bias=False)
         optimizer = torch.optim.SGD(model.parameters())

@@ -17,6 +17,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.script import script_process as script
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.engine import ScriptContext
 from grapevine.script.loader.own_batches import num_samples
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 
@@ -111,8 +112,8 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     cluster = Cluster("", 0, request)
     cluster._daemon.is_open = False
     cluster.split_loader()
-    assert cluster._split is not None
-    cluster._split.batches.num_empty_passes = num_empty_passes
+    assert isinstance(cluster._engine, SplitLoop)
+    cluster._engine.batches.num_empty_passes = num_empty_passes
     monkeypatch.setattr(script, "Cluster", lambda *args, **options: cluster)
     monkeypatch.setattr(signal, "signal", lambda *args: None)
     monkeypatch.setattr(script, "connect", Mock())
@@ -134,9 +135,9 @@ def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch:
     """If the daemon has failed, a loop that catches the error gets the same one again."""
     receive = Mock(side_effect=[DaemonFailed("no port", 2), EOFError])
     monkeypatch.setattr("grapevine.script.daemon_connection.receive", receive)
-    SplitLoop(DaemonConnection(Mock()), seed=7).close()
+    SplitLoop(ScriptContext(DaemonConnection(Mock()), ClusterRequest([], seed=7))).close()
     receive.assert_not_called()
-    cluster = SplitLoop(DaemonConnection(Mock()), seed=7)
+    cluster = SplitLoop(ScriptContext(DaemonConnection(Mock()), ClusterRequest([], seed=7)))
     for _ in range(2):
         with pytest.raises(ClusterError, match="no port"):
             cluster.allocate(1)

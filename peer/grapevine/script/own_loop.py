@@ -175,9 +175,9 @@ def _start(
             listener, request = _read_answer(daemon.stdout.readline())
         cluster = JoinedCluster(listener, 0, request, optimizers, models=models)
         cluster.daemon = daemon
-        cluster.began_at = began_at
+        cluster.context.began_at = began_at
         cluster.activate()
-        cluster.start_seconds = time.monotonic() - began_at
+        cluster.context.start_seconds = time.monotonic() - began_at
     except BaseException:
         if cluster is not None:
             cluster.close(is_complete=False)

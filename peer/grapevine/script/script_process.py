@@ -103,7 +103,7 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
 
 def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
     """Print the number of steps, the throughput, and where the model was saved."""
-    if cluster.is_alone:
+    if cluster.context.is_alone:
         return
     for sentence in cluster.summary() or [f"{script} ended without a step that Grapevine could distribute"]:
         print_notice(sentence)
@@ -264,13 +264,13 @@ def main() -> NoReturn:
             watched = daemon, os.getppid(), None if unused or int(number) else folder, report
             threading.Thread(target=_watch, args=watched, name="watch", daemon=True).start()
             cluster = Cluster(variable, int(number), ClusterRequest.from_json(request), folder=folder)
-            cluster.began_at = time.monotonic() - time.time() + float(own.get(LAUNCHED, LAUNCHED_AT))
-            cluster.num_cores = int(own.get(CORES, 0))
+            cluster.context.began_at = time.monotonic() - time.time() + float(own.get(LAUNCHED, LAUNCHED_AT))
+            cluster.context.num_cores = int(own.get(CORES, 0))
             if INPUT in own:
                 stack.enter_context(common_input(own[INPUT], own[FILES], is_first=not int(number)))
             if PRIVATE in own:
                 files = own_files(Path(own[PRIVATE], OUTSIDE), partial(getattr, cluster, "has_trained"), started_at)
-                cluster.on_first_step = stack.enter_context(files).begin
+                cluster.context.on_first_step = stack.enter_context(files).begin
                 stack.enter_context(original_order())
             if not int(number):
                 written = stack.enter_context(recorded_files())
@@ -283,8 +283,8 @@ def main() -> NoReturn:
             stack.enter_context(children.watched())
             stack.enter_context(stop_signals.noticed_signals(receipts))
             cluster.activate()
-            own_start = time.time() - LAUNCHED_AT if unused else time.monotonic() - cluster.began_at
-            cluster.start_seconds = max(own_start - import_seconds, 0.0)
+            own_start = time.time() - LAUNCHED_AT if unused else time.monotonic() - cluster.context.began_at
+            cluster.context.start_seconds = max(own_start - import_seconds, 0.0)
             run(words, is_module=kind == "module")
             code = 0
         except BaseException as error:

@@ -93,7 +93,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.script.calls.packing": "grapevine.script.shared_calls.tensors.packing",
         "grapevine.script.calls.recipe": "grapevine.script.shared_calls.profile.sharding_spec",
         "grapevine.script.calls.shards": "grapevine.script.shared_calls.calls.shards",
-        "grapevine.script.calls.sources": "grapevine.script.shared_calls.recovery.sources",
+        "grapevine.script.calls.sources": "grapevine.script.recovery.sources",
         "grapevine.script.calls.state": "grapevine.script.shared_calls.recovery.state",
         "grapevine.script.calls.streaming": "grapevine.script.shared_calls.reduction.streaming",
         "grapevine.script.calls.surroundings": "grapevine.script.shared_calls.tensors.call_context",

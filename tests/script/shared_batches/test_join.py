@@ -184,7 +184,7 @@ def train(is_shared):
                 if is_shared and not sizes:
                     cluster = joined.enter_context(grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1))
                 inputs, targets = grapevine.part(batch)
-                assert not is_shared or cluster._split.batches.min_samples == 2
+                assert not is_shared or cluster._engine.batches.min_samples == 2
                 sizes.append(len(inputs))
                 time.sleep(0.02 * len(inputs) * is_shared)
                 optimizer.zero_grad()

@@ -100,5 +100,5 @@ def imagined() -> Iterator[Imagined]:
         with hooks.active():
             yield communicator
     finally:
-        hooks.parts[1].discard()
+        hooks.parts.gradients.discard()
         communicator.link.close()

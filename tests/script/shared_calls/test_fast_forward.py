@@ -161,11 +161,11 @@ def resume(way: str, *, is_sharded: bool, profiler: Any = None) -> list[Any]:
     def run(exchanges: Logging, *arguments: Any) -> list[Any]:
         hooks, link = TorchHooks(lambda: exchanges, HostGroup()), exchanges.link
         link.view = link.view._replace(plan=link.view.plan if is_sharded else ShardingPlan(), state=first.saved)
-        exchanges.on_fast_forward = hooks.parts[2].begin
+        exchanges.on_fast_forward = hooks.parts.fast_forward.begin
         with hooks.active():
             if first.saved:
                 exchanges.start_fast_forward()
-                hooks.parts[2].handle_reply()
+                hooks.parts.fast_forward.handle_reply()
             results = train(way, *arguments)
         link.close()
         return results

@@ -14,13 +14,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
-from grapevine.balancing.pace import SpeedupMeter
 from grapevine.balancing.shards import WHOLE
 from grapevine.channel.gossip import LATER_PHASE, MixedModel
 from grapevine.channel.shared_memory import remove_file
-from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
-from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.file_access.kept_files import KeptFiles
 from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients
@@ -55,18 +54,12 @@ UNNOTICED: Final = (
 )
 
 
-class GossipLoop:
-    """Connects a training loop to its gossip daemon. If the connection is lost, the loop continues alone.
+class GossipLoop(Engine):
+    """Connects a training loop to its gossip daemon."""
 
-    Args:
-        seed: The seed that all peers share.
-        on_first_step: Called before the first step.
-    """
-
-    def __init__(
-        self, daemon: DaemonConnection, request: ClusterRequest, seed: int, on_first_step: Callable[[], object]
-    ) -> None:
-        self._on_first_step = on_first_step
+    def __init__(self, context: ScriptContext) -> None:
+        super().__init__(context)
+        daemon, request, seed = context.daemon, context.request, context.seed
         self.batches = Batches(None if request.has_own_data else seed, self._divide, are_whole=request.whole_batches)
         make: Callable[..., Gradients] = Gradients
         if request.has_own_data:
@@ -85,7 +78,7 @@ class GossipLoop:
         gradients.losses.is_idle = request.has_own_data or not request.sums_gradients
         gradients.losses.declared_reduction = request.loss_reduction
         gradients.sums_buffers = False
-        self._daemon, self._request, daemon.on_lost = daemon, request, self._continue_alone
+        daemon.on_lost = self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
         self._files, self._times = KeptFiles(self._is_behind), StepTimes(request, self.batches)
         self._sites: SiteRules | None = None
@@ -96,8 +89,8 @@ class GossipLoop:
         self._script: Participant | None = None
         self._earlier_steps, self._divides = 0, False
 
-    def activate(self, optimizers: list[Optimizer] | None) -> None:
-        """Install the hooks. `optimizers` are those passed to `grapevine.join`, or None to cover the whole process."""
+    def activate(self) -> None:
+        optimizers = self._context.optimizers
         self.gradients.is_whole_process = self._phases.frozen.is_whole_process = optimizers is None
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
@@ -144,9 +137,13 @@ class GossipLoop:
         """Record the loss of the last step. This engine counts the samples itself."""
         self._times.loss = None if loss is None else float(loss)
 
-    def has_run_out(self, error: BaseException | None) -> bool:
-        """Return False, because this engine never withholds batches from the loop."""
-        return False
+    @property
+    def saved_seconds(self) -> float | None:
+        return self._times.pace.saved_seconds
+
+    @property
+    def is_first_part(self) -> bool:
+        return self.batches.is_first_part
 
     @property
     def gain(self) -> float:
@@ -160,12 +157,7 @@ class GossipLoop:
 
     @property
     def missing_sites(self) -> str:
-        """The notice for a run that has ended without one of its sites, or an empty string."""
         return "" if self._script is None else self._outcome.missing_sites(self._script.mixed.averaged)
-
-    @property
-    def pace(self) -> SpeedupMeter:
-        return self._times.pace
 
     def summary(self) -> list[str]:
         if (script := self._script) is None:
@@ -311,7 +303,7 @@ class GossipLoop:
     def _begin(self) -> None:
         """Join the cluster, and continue with its model. Raises ClusterError."""
         if self._script is None:
-            self._on_first_step()
+            self._context.begin_training()
         script = self._join()
         script.begin()
         self._daemon.can_go_on, self._files.began_at = True, script.mixed.began_at

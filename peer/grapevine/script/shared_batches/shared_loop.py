@@ -14,7 +14,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -27,9 +27,11 @@ from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribut
 from grapevine.allreduce.low_rank import compressed_bytes
 from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
 from grapevine.balancing.shards import ShardAssignment
+from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.checkpoints.script_checkpoints import files_in
-from grapevine.options.request import ClusterRequest
-from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script import stop_signals
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.loader.batches import Batches, TrainingComplete
 from grapevine.script.shared_batches.catch_up import CatchUp
 from grapevine.script.shared_batches.checkpoints import CheckpointSender
@@ -53,8 +55,8 @@ from grapevine.system.torch_internals import BatchNorm
 MAX_LATE: Final = 5
 
 
-class SplitLoop:
-    """Runs a training loop with loader sharding. If the connection is lost, the loop continues alone.
+class SplitLoop(Engine):
+    """Runs a training loop with loader sharding.
 
     Attributes:
         pace: The measured throughput.
@@ -62,38 +64,23 @@ class SplitLoop:
         shards: Applies the leader's shard assignments.
         gradients: Hooks into the optimizers, and calls `all_reduce`.
         catch_up: Fast-forwards the script to a received state.
-        on_first_step: Called before the first all-reduce.
     """
 
-    def __init__(
-        self,
-        daemon: DaemonConnection,
-        min_peers: int = 1,
-        *,
-        whole_batches: bool = False,
-        seed: int | None = None,
-        ratio: float = 0.0,
-    ) -> None:
-        """Set up batch sharding and the gradient hooks. Raises ClusterError.
-
-        Args:
-            whole_batches: Whether this peer computes full batches.
-            seed: The cluster's seed. If it is unknown, this waits until the daemon has joined the cluster; otherwise the first step waits.
-            ratio: The compression ratio of `--compress`, or 0.
-        """
-        self._ratio = ratio
+    def __init__(self, context: ScriptContext) -> None:
+        """Set up batch sharding and the gradient hooks. Raises ClusterError."""
+        super().__init__(context)
+        daemon, request = context.daemon, context.request
+        whole_batches, min_peers = request.whole_batches, request.min_peers
+        self._ratio = ratio = request.compress_ratio
         daemon.fix = slow_link_fix(ratio)
         self.pace = pace = SpeedupMeter(is_whole=whole_batches, fix=daemon.fix)
         self._pid = os.getpid()
         self._patches = ExitStack()
-        self.on_first_step: Callable[[], object] = lambda: None
         self._num_late = 0  # the steps after the end of the training
         self._thread: int | None = None  # the one that trains
         self._status = status = LoopStatus(computes_since=time.monotonic())
-        self._daemon = daemon
         daemon.on_lost = self._continue_alone
-        seed = daemon.join().seed if seed is None else seed
-        self.batches = batches = Batches(seed, self._join, are_whole=whole_batches)
+        self.batches = batches = Batches(context.seed, self._join, are_whole=whole_batches)
         self.shards = shards = ShardControl(daemon, batches, pace)
         self.gradients = gradients = Gradients(
             self,
@@ -116,21 +103,21 @@ class SplitLoop:
         self._exchange = GradientExchange(
             daemon, status, batches, gradients, catch_up, shards, sender, receiver, reporter
         )
-
-    def use_checkpoints(self, request: ClusterRequest, sources: Callable[[], Mapping[str, str]] | None) -> None:
-        """Prepare for `--checkpoint`.
-
-        Args:
-            sources: Returns the digests of the script's files. None if another local process saves the checkpoints.
-        """
-        assert request.checkpoint is not None
-        self.catch_up.accepts_changes = request.resumes_changed
-        self.catch_up.expects_checkpoint = bool(files_in(Path(request.checkpoint)))
-        if sources is not None:
-            self._sender.checkpoints = CheckpointSender(self._daemon, self.gradients, sources)
+        shards.num_cores = context.num_cores
+        gradients.losses.declared_reduction = request.loss_reduction
+        gradients.is_whole_process = context.is_whole_process
+        for optimizer in context.optimizers or ():
+            gradients.register(optimizer)
+        catch_up.has_common_start = context.builds_same_models
+        if request.reloads:
+            catch_up.forbid_skipping()
+        if request.checkpoint is not None:
+            catch_up.accepts_changes = request.resumes_changed
+            catch_up.expects_checkpoint = bool(files_in(Path(request.checkpoint)))
+            if context.sources is not None:
+                sender.checkpoints = CheckpointSender(daemon, gradients, context.sources.current)
 
     def activate(self) -> None:
-        """Start sharding batches and all-reducing gradients. Models, optimizers and loaders may already exist."""
         if instances_of(BatchNorm):
             self.batches.min_samples = 2
         if (scope := join_scope()) is not None:  # so that older tensors stay out of the state
@@ -162,18 +149,12 @@ class SplitLoop:
         return self._status.num_steps
 
     @property
-    def peer(self) -> int:
-        """This peer's id."""
-        return self._daemon.join().peer
+    def saved_seconds(self) -> float | None:
+        return self.pace.saved_seconds
 
     @property
-    def is_connected(self) -> bool:
-        return self._daemon.is_open
-
-    @property
-    def num_others(self) -> int:
-        """How many other peers take part now."""
-        return self._daemon.num_others
+    def is_first_part(self) -> bool:
+        return self.batches.is_first_part
 
     @property
     def has_trained(self) -> bool:
@@ -188,7 +169,7 @@ class SplitLoop:
     @property
     def failure(self) -> ClusterError | None:
         """Why a loop that ends now lacks the result of the training."""
-        return self.catch_up.failure(self._status.num_all_reduces)
+        return None if self._context.local_rank else self.catch_up.failure(self._status.num_all_reduces)
 
     def summary(self) -> list[str]:
         """Return the summary messages about steps, speedup and loss. There are none if the loop ran no step."""
@@ -205,9 +186,15 @@ class SplitLoop:
         if os.getpid() != self._pid:
             return
         self._patches.close()
-        if not self.is_connected:
-            return
-        if is_complete and self.failure is None:
+        # Idle peers must not mistake the model of a stopped script for the final one.
+        is_stopped, context = bool(stop_signals.received), self._context
+        if self.is_connected:
+            self._leave(is_complete=is_complete and not is_stopped)
+        if self.catch_up.follows_peer and not (context.local_rank or is_stopped) and context.folder is not None:
+            Reload(ALL_LOADERS, "the script ended while it was skipping steps").save(context.folder)
+
+    def _leave(self, *, is_complete: bool) -> None:
+        if is_complete and self.catch_up.failure(self._status.num_all_reduces) is None:
             if self._sender.checkpoints is not None and self.has_trained:
                 self._sender.checkpoints.send_final(self._sender.num_run_steps)
             if not self._status.has_ended or self._sender.checkpoints is not None:
@@ -271,7 +258,7 @@ class SplitLoop:
 
     def _before_first_all_reduce(self) -> None:
         self._thread = threading.get_ident()
-        self.on_first_step()
+        self._context.begin_training()
         if (scope := join_scope()) is not None:
             scope.record_tensors()
         if self.gradients.summing is not None:

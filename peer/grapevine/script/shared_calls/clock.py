@@ -88,7 +88,7 @@ class CommonClock:
             self._downtime = _rounded(unpack_seconds(self._agree(DOWNTIME, pack_seconds(0.0)), 0.0))
             self._offset -= self._downtime
         reads = hooks.current_reads()
-        position = () if reads is None else hooks.parts[0].position[:2]
+        position = () if reads is None else hooks.parts.communicator.position[:2]
         if position != self._position:
             self._position = position
             self._counts = Counter()
@@ -101,7 +101,7 @@ class CommonClock:
             seconds = self._propose(BEFORE_TRAINING, key)
         else:
             # With short steps, a message for each reading would cost much. Idle peers get the readings from the log.
-            link = hooks.parts[0].link
+            link = hooks.parts.communicator.link
             is_alone = link.view.is_alone and not link.is_due(will_exchange=False)
             seconds = reads.logged_clock_reading(
                 key, self._local_estimate if is_alone else partial(self._propose, TRANSIENT, key)

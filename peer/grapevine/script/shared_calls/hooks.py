@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -69,6 +69,14 @@ WATCHED_CALLS = 3
 MAX_OPTIMIZERS = 4
 
 
+class Parts(NamedTuple):
+    """The main components of the default engine."""
+
+    communicator: Communicator
+    gradients: PendingGradients
+    fast_forward: FastForward
+
+
 class TorchHooks:
     """Patches torch so that the forward passes of an unchanged script can be sharded across peers.
 
@@ -95,7 +103,7 @@ class TorchHooks:
         self._connect = connect
         self._group = group
         self._network = network
-        self._parts: tuple[Communicator, PendingGradients, FastForward] | None = None
+        self._parts: Parts | None = None
         # The outer key is the id of the module or trainer.
         self._signatures: dict[int, dict[tuple[object, object], CallSignature]] = {}
         self._unread = UnreadCalls()
@@ -121,13 +129,13 @@ class TorchHooks:
         self.has_partial_loss = False
 
     @property
-    def parts(self) -> tuple[Communicator, PendingGradients, FastForward]:
+    def parts(self) -> Parts:
         """The engine's main components. The first access connects to the daemon."""
         if self._parts is None:
             communicator = self._connect()
             pending = PendingGradients(communicator, self._group, self._network, self._placeholders)
             fast_forward = FastForward(communicator)
-            self._parts = communicator, pending, fast_forward
+            self._parts = Parts(communicator, pending, fast_forward)
             fast_forward.before_load = self._end_fast_forward
             self._patches.callback(fast_forward.close_progress)
         return self._parts
@@ -172,7 +180,7 @@ class TorchHooks:
             return False
         if self._parts is None:
             return True
-        communicator = self._parts[0]
+        communicator = self._parts.communicator
         if not self.has_trained and not communicator.depth and torch.is_grad_enabled():
             communicator.thread = threading.get_ident()
         return communicator.link.is_open and communicator.is_in_script_code()
@@ -181,7 +189,7 @@ class TorchHooks:
         """Return whether the thread that trains runs the script's own code now, outside of any forward pass."""
         if self._parts is None:
             return self.is_active and threading.current_thread() is threading.main_thread()
-        communicator = self._parts[0]
+        communicator = self._parts.communicator
         return (
             self.is_active
             and communicator.link.is_idle
@@ -229,7 +237,7 @@ class TorchHooks:
         self, scope: JoinScope, original: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
         """Run the forward pass of a model outside the scope of `grapevine.join`, without sending or logging anything."""
-        communicator = self.parts[0]
+        communicator = self.parts.communicator
         leaves = tree_leaves((args, options))
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
             args, options = tree_map_only(LazyResult, LazyResult.materialize, (args, options))
@@ -361,7 +369,7 @@ class TorchHooks:
         Until the script calls `backward`, a step ends when one of its modules is called again. So the layers that a framework calls once
         to build its model are not timed as steps.
         """
-        profiler = self.parts[0].profiler
+        profiler = self.parts.communicator.profiler
         if self._has_pass is None:
             begins_step = signature in self._called_in_step or not profiler.steps
             if begins_step:
@@ -376,8 +384,8 @@ class TorchHooks:
 
     def _forget_step_without_backward(self) -> None:
         """Do not count the forward passes after the script's last `backward` as a step."""
-        if self._has_pass is False and not self.parts[2].optimizers.all():
-            self.parts[0].profiler.steps -= 1
+        if self._has_pass is False and not self.parts.fast_forward.optimizers.all():
+            self.parts.communicator.profiler.steps -= 1
 
     def _forget_steps_without_optimizer(self) -> None:
         """Count only optimizer steps. If the first forward pass runs in a closure, as in Lightning, `_before_step` misses that step."""
@@ -391,7 +399,7 @@ class TorchHooks:
         Returns:
             Replacement arguments for `Optimizer.step`, or None to keep them.
         """
-        if self._parts is not None and self.has_trained and self._parts[0].is_in_script_code():
+        if self._parts is not None and self.has_trained and self._parts.communicator.is_in_script_code():
             communicator, pending, fast_forward = self._parts
             # Recomputing a shard needs the weights of its forward pass. If the script changes them early, all-reduce after each `backward`.
             if self._weights is not None and self._weights != self._sample_weights():
@@ -411,7 +419,7 @@ class TorchHooks:
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         """Count and time an optimizer step, and give recovery a chance to save or load the training state."""
-        if self._parts is not None and self.has_trained and self._parts[0].is_in_script_code():
+        if self._parts is not None and self.has_trained and self._parts.communicator.is_in_script_code():
             communicator, _, fast_forward = self._parts
             self._updates.after_step()
             is_sharding = bool(communicator.link.view.plan.throughputs)
@@ -432,14 +440,14 @@ class TorchHooks:
         """Replace the placeholder gradients of a fast-forward with real tensors."""
         if self._placeholders.is_used:
             self._placeholders.allocate(
-                each for module in self.parts[2].modules.alive() for each in module.parameters()
+                each for module in self.parts.fast_forward.modules.alive() for each in module.parameters()
             )
 
     def _end_fast_forward(self) -> None:
         """Drop the placeholders and caches of a fast-forward, before the training state is loaded."""
         self._allocate_gradients()
         self._placeholders.clear()
-        for signature in self.parts[0].profiler.signatures:
+        for signature in self.parts.communicator.profiler.signatures:
             signature.inventory = None
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
@@ -491,7 +499,7 @@ class TorchHooks:
         """Return the replacement for `torch.autograd.backward`, which logs the loss and times the pass."""
 
         def hooked_backward(tensors: Any, *args: Any, **options: Any) -> Any:
-            if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_in_script_code():
+            if torch.compiler.is_compiling() or self._parts is None or not self._parts.communicator.is_in_script_code():
                 return backward(tensors, *args, **options)
             if not self._is_scaled:
                 self._log_loss(tensors)
@@ -510,13 +518,13 @@ class TorchHooks:
 
     def _sample_weights(self) -> bytes:
         """Return a few elements of the weights, as a cheap way to detect changes."""
-        parameters = [each for module in self.parts[2].modules.alive() for each in module.parameters()]
+        parameters = [each for module in self.parts.fast_forward.modules.alive() for each in module.parameters()]
         return array("d", fingerprint((), parameters, ()).weights).tobytes()
 
     def _log_loss(self, loss: Any) -> None:
         """Log a scalar loss. A fast-forwarding peer can't recompute it, because it may include a penalty on that peer's stale weights."""
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
-            communicator = self.parts[0]
+            communicator = self.parts.communicator
             loss = plain_alias(loss)
             self._loss = fetch([loss.detach()])[0] if communicator.is_up_to_date else loss.detach()
             if self.has_trained and self._should_intercept():
@@ -534,8 +542,8 @@ class TorchHooks:
 
     def _before_compiling(self, *_: object) -> None:
         """All-reduce eagerly from now on, because compiled script code, such as an optimizer step, can read `.grad` unnoticed."""
-        if self.is_active and self._parts is not None and self._parts[0].is_in_script_code():
-            pending = self._parts[1]
+        if self.is_active and self._parts is not None and self._parts.communicator.is_in_script_code():
+            pending = self._parts.gradients
             pending.is_eager = True
             pending.all_reduce()
             self._allocate_gradients()
@@ -555,7 +563,7 @@ class TorchHooks:
                 or is_transformed()
             ):
                 return result
-            communicator = self.parts[0]
+            communicator = self.parts.communicator
             log(communicator, communicator.next_position(), name, result, is_training=True)
             return result
 

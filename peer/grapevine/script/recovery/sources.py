@@ -32,6 +32,11 @@ class SourceDigests:
         self._arguments = words[1:]
         self._seen: set[str] = set()
 
+    def current(self) -> dict[str, str]:
+        """Return the digests, including those of newly imported modules."""
+        self.update()
+        return self.digests
+
     def update(self) -> None:
         """Add the configurations, and the modules that the script has imported from its own folder or from the current one."""
         files = map(_file_of, [*sys.modules.values()])

@@ -1,0 +1,1 @@
+"""What all engines need to replay a script after a resume or a late join."""

@@ -1,0 +1,324 @@
+"""The default engine: connects the hooks that shard forward passes with the daemon."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from grapevine.channel.journal_place import JournalPlace
+from grapevine.channel.reloading import Reload
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.protocols.shared_calls.messages import START
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.engine import Engine, ScriptContext
+from grapevine.script.file_access.journal import FileJournal
+from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
+from grapevine.script.file_access.stale_weights import StaleWeightGuard
+from grapevine.script.seeds import common_entropy, seeded_numpy
+from grapevine.script.shared_calls.clock import CommonClock
+from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
+from grapevine.script.shared_calls.hooks import TorchHooks
+from grapevine.script.shared_calls.loading.feed import LoaderHooks
+from grapevine.script.shared_calls.loading.host_batches import HostBatches
+from grapevine.script.shared_calls.loading.skipping import BatchSkipper
+from grapevine.script.shared_calls.recovery.state import trained_parameters
+from grapevine.script.shared_calls.reduction.group import HostGroup
+from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
+from grapevine.script.state.generators import random_state, restore_random
+from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.system.own_process import print_notice
+from grapevine.training.devices import accelerators_of
+
+#: The key under which the peers agree on the RNG state.
+RANDOM: Final = 1 << 32
+#: The key under which the peers agree on the id of a run with checkpoints.
+RUN_ID: Final = 1 << 33
+#: The daemon's notices about other peers are polled at this interval.
+ADVICE_SECONDS: Final = 0.2
+#: How long a peer that has joined waits at most for the first status of another one.
+STATUS_SECONDS: Final = 2.0
+
+
+class CallLoop(Engine):
+    """Runs a training loop with forward-pass sharding. `agree` and `clock` also work while this engine is not active.
+
+    Args:
+        connection: This engine's own connection to the daemon.
+    """
+
+    def __init__(self, context: ScriptContext, connection: Connection) -> None:
+        super().__init__(context)
+        request, self.connection = context.request, connection
+        group = HostGroup(context.folder, context.local_rank, request.num_loops, trusts_network=request.trusts_network)
+        network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusts_network else None
+        self._hooks = TorchHooks(self._connect, group, network)
+        self.clock = CommonClock(self._hooks, self._agree_on_time)
+        self.files = StaleWeightGuard(
+            self._is_wrong, lambda: self._connect().start_fast_forward(), lambda: self._connect().position[0]
+        )
+        self._has_met = False  # whether the first reading of the clock has waited for the other peers
+        self._is_replaced = False  # by another engine
+        self._is_closed = False
+        self._final_failure: ClusterError | None = None
+        self._communicator: Communicator | None = None
+        self._patches, self._sharing = ExitStack(), ExitStack()
+        self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
+
+    def activate(self) -> None:
+        request, seed = self._request, self._context.seed
+        if self._context.optimizers is not None:
+            devices = accelerators_of(
+                each for optimizer in self._context.optimizers for each in parameters_of(optimizer)
+            )
+            first = self.agree(RANDOM, pack_tree(random_state(devices)).numpy().tobytes())
+            restore_random(unpack_tree(first), devices)
+        if self._context.scope is not None:
+            self._sharing.enter_context(self._context.scope.tracking_followers())
+        self._hooks.on_first_step = self._begin
+        self._sharing.enter_context(seeded_numpy())
+        self._sharing.enter_context(common_entropy(seed))
+        self._sharing.enter_context(self._hooks.active())
+        self._sharing.enter_context(self.clock.active())
+        host = (
+            None
+            if request.reloads_data
+            else HostBatches.open(self._context.folder, self._context.local_rank, request.num_loops)
+        )
+        self._sharing.enter_context(LoaderHooks(self._hooks.current_skipping, host).active())
+        self._rewind_files(seed)
+        if not self._context.local_rank:
+            self._patches.enter_context(self.files.active())
+
+    def hand_over(self) -> None:
+        """Stop sharding forward passes, because another engine takes over."""
+        if self._hooks.is_connected:
+            self._hooks.parts.gradients.all_reduce()
+            self._hooks.parts.fast_forward.finish()
+        self._sharing.close()
+        self._is_replaced = True
+
+    def close(self, *, is_complete: bool = True) -> None:
+        if self._hooks.is_connected:
+            _, pending, forward = self._hooks.parts
+            if is_complete and self._context.optimizers is not None:  # the program goes on, and may read the gradients
+                pending.all_reduce()
+            pending.discard()
+            forward.renew()
+            self._final_failure = self.failure
+            if is_complete:
+                with suppress(PeerNotNeeded):
+                    forward.finish()
+        self._is_closed = True
+        self._sharing.close()
+
+    def disconnect(self, *, has_succeeded: bool) -> None:
+        """Release what outlives `hand_over` and `close`."""
+        if self.files.rewind is not None and has_succeeded:
+            self.files.rewind.finish()
+        self._patches.close()
+        self.connection.close()
+
+    # for the cluster
+
+    def step(self, samples: int, loss: float | None) -> None:
+        if loss is not None:
+            self._hooks.show_loss(float(loss))
+
+    def summary(self) -> list[str]:
+        if not self._hooks.has_trained:
+            return []
+        loss, what = self._hooks.loss, "backward pass" if self._hooks.has_partial_loss else "step"
+        last = [] if loss is None else [f"the loss of the last {what} is {loss:.4g}"]
+        return [*self._connect().profiler.summary(), *last]
+
+    @property
+    def steps(self) -> int:
+        return self._connect().profiler.steps
+
+    @property
+    def has_trained(self) -> bool:
+        return self._hooks.has_trained
+
+    @property
+    def has_run_forward_pass(self) -> bool:
+        return self._hooks.is_connected
+
+    @property
+    def gain(self) -> float:
+        return self._connect().profiler.gain
+
+    @property
+    def saved_seconds(self) -> float | None:
+        return self._connect().profiler.saved_seconds if self._hooks.has_trained else None
+
+    @property
+    def failure(self) -> ClusterError | None:
+        if self._is_closed:
+            return self._final_failure
+        return (
+            self._hooks.parts.fast_forward.failure
+            if self._hooks.is_connected and not self._context.local_rank
+            else None
+        )
+
+    @property
+    def is_connected(self) -> bool:
+        return self._daemon.is_open and self._connect().link.is_open
+
+    def blame(self, error: BaseException) -> BaseException:
+        """If skipped batches may have caused the error, the script will be restarted."""
+        return error if self._hooks.skipping is None else self._hooks.skipping.blame(error)
+
+    # files
+
+    def _rewind_files(self, seed: int) -> None:
+        """Keep a journal of the script's files. If this run already has one, show the files as they were at its start."""
+        if self._context.folder is None or (place := JournalPlace.load(self._context.folder)) is None:
+            return
+        run = f"{seed:08x}"
+        if self._request.checkpoint is not None:  # all runs with this folder have the same seed
+            run = self.agree(RUN_ID, os.urandom(8)).hex()
+        journal = FileJournal(Path(place.folder, run), is_standby=not place.is_writer and not self._context.local_rank)
+        is_writer = place.is_writer and not self._context.local_rank
+        if is_writer and journal.last_save:
+            print_notice(
+                "the script starts with its files as they were when this run began; "
+                "its newer files stay untouched until it has caught up"
+            )
+        if not self._context.local_rank or journal.created or journal.backups:
+            rewind = FileRewind(
+                journal, self._progress, self.files.is_result, None if is_writer else self._context.folder
+            )
+            self._patches.enter_context(rewind.active())
+            self.files.rewind = rewind
+
+    def _progress(self) -> ScriptProgress:
+        if self._is_replaced or not self._hooks.is_connected:
+            return ScriptProgress(is_member=not self._is_replaced)
+        communicator, _, forward = self._hooks.parts
+        is_up_to_date = communicator.is_up_to_date and forward.has_all_weights
+        return ScriptProgress(
+            communicator.position[0], is_up_to_date, communicator.link.is_open, communicator.profiler.steps
+        )
+
+    # the daemon
+
+    def _connect(self) -> Communicator:
+        if self._communicator is None:
+            began = time.monotonic()
+            communicator = Communicator(
+                self.connection, self._context.peer, adopts=self._context.optimizers is not None
+            )
+            self._context.start_seconds += time.monotonic() - began
+            communicator.profiler.min_batch_norm, communicator.on_reply, communicator.on_fast_forward = (
+                self._request.min_batch_norm,
+                self._see_reply,
+                self._fall_behind,
+            )
+            communicator.profiler.breakdown.backdate(self._context.began_at)
+            request = self._request
+            communicator.profiler.num_local = request.num_loops
+            is_local_run = request.seed is not None and request.num_loops > 1
+            communicator.profiler.bypass.is_allowed = (
+                is_local_run and request.checkpoint is None and not self._context.local_rank
+            )
+            self._communicator, communicator.ratio = communicator, self._request.compress_ratio
+        return self._communicator
+
+    def agree(self, key: int, value: bytes) -> bytes:
+        """Propose a value for this key, and return the first value that any peer proposed."""
+        communicator = self._connect()
+        if os.getpid() != self._pid or not communicator.is_in_script_code():
+            return value
+        return communicator.propose(key, value, has_position=self.has_trained and not self._is_replaced)
+
+    def _agree_on_time(self, key: int, value: bytes) -> bytes:
+        """Agree on a clock reading. A peer that just joined first waits for another peer's status, or else it would decide alone."""
+        communicator, deadline = self._connect(), time.monotonic() + STATUS_SECONDS
+        while not (self._has_met or self.has_trained) and self._daemon.num_others and time.monotonic() < deadline:
+            communicator.ask("", ())
+            if communicator.link.view.num_machines > 1:
+                break
+            time.sleep(STATUS_SECONDS / 200)
+        self._has_met = True
+        return self.agree(key, value)
+
+    def _begin(self) -> None:
+        self._context.begin_training()
+        self._begin_skipping()
+        models = self._hooks.parts.fast_forward.modules.alive()
+        if self._context.num_cores and not accelerators_of(each for model in models for each in model.parameters()):
+            self._connect().profiler.timer.thread_ratio = self._context.num_cores / self._num_threads
+        if self._context.scope is not None:
+            self._context.scope.record_tensors()
+        if self._context.sources is not None:
+            self._context.sources.update()
+            forward = self._hooks.parts.fast_forward
+            forward.describe, forward.accepts_changes = self._describe, self._request.resumes_changed
+            forward.on_checkpoint, forward.on_resume = self.files.expect, self.files.resume
+            self.files.watch()
+        self._daemon.see_news()
+        if self._daemon.num_others + 1 < self._request.min_peers and self._request.seed is None:
+            print_notice(f"waiting until {self._request.min_peers} peers are connected, at most two minutes")
+
+    def _begin_skipping(self) -> None:
+        communicator, _, forward = self._hooks.parts
+        restart = None if self._context.folder is None else partial(Reload.save, folder=self._context.folder)
+        skipping = BatchSkipper(
+            communicator, self._request, forward.destination, restart, is_first=not self._context.local_rank
+        )
+        communicator.before_event.insert(0, skipping.flush)
+        self._hooks.skipping = skipping
+
+    def _describe(self) -> tuple[Mapping[str, str], object]:
+        assert self._context.sources is not None
+        self._context.sources.update()
+        return self._context.sources.digests, self.files.describe()
+
+    def _fall_behind(self) -> None:
+        self._hooks.parts.fast_forward.begin()
+        if not self._context.local_rank:
+            self.files.begin()
+
+    def _is_wrong(self) -> bool:
+        """Return whether the weights are stale, so that the script must not save them now."""
+        if not self._hooks.is_connected:
+            return False
+        communicator, _, forward = self._hooks.parts
+        forward.renew()
+        return not (communicator.is_up_to_date and forward.has_all_weights)
+
+    def _see_reply(self) -> None:
+        communicator, now = self._connect(), time.monotonic()
+        if self._context.local_rank and not communicator.link.is_open:
+            raise PeerNotNeeded(0)
+        if self._hooks.is_connected:
+            self._hooks.parts.fast_forward.handle_reply()
+        if self.files.rewind is not None:
+            self.files.rewind.confirm_saves()
+        if now < self._news_at or self._is_replaced:
+            return
+        self._news_at = now + ADVICE_SECONDS
+        self._daemon.see_news()
+        if self._daemon.must_export and self.has_trained and communicator.is_up_to_date:
+            self._daemon.export(
+                trained_parameters(self._hooks.parts.fast_forward.training), communicator.profiler.steps
+            )
+        if (loss := self._hooks.loss) is not None:
+            communicator.profiler.loss = loss
+        if self._context.num_cores and not self._context.local_rank and communicator.position > START:
+            before, after = (
+                (self._context.num_cores, self._num_threads)
+                if communicator.link.view.plan.is_worth_sharding
+                else (self._num_threads, self._context.num_cores)
+            )
+            if torch.get_num_threads() == before:  # otherwise the script has set it
+                torch.set_num_threads(after)
