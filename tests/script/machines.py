@@ -115,7 +115,8 @@ def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, st
             os.dup2(file.fileno(), number)
     if words[0] == sys.executable:
         os.execve(words[0], words, variables)
-    steady_planner.install()
+    if not variables.get("TEST_REAL_PLANNER"):
+        steady_planner.install()
     subprocess.Popen = _Forked  # type: ignore[misc]
     if words[0] in ("run", "grapevine"):
         words = words[words[0] == "grapevine" :]

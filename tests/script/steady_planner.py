@@ -1,4 +1,4 @@
-"""Keeps the load of the computer out of the planner's decisions. Every forked `Machine` uses this.
+"""Keeps the load of the computer out of the planner's decisions. A forked `Machine` uses this, unless it has TEST_REAL_PLANNER.
 
 The planner stops sharing a call if sharing is measured to be slower, and retries less and less often. On a busy computer that happens at
 random, so a test could never wait for a shard. tests/protocols/shared_calls tests these decisions in virtual time.
