@@ -90,6 +90,7 @@ options: $(VENV)/run-ready
 # Regenerate docs/reference/api.md, after a change of a public docstring or signature
 api: $(VENV)/run-ready
 	$(BIN)/python -m bench.pages.api_page
+	$(BIN)/python -m bench.pages.patches_page
 
 # Regenerate Grafana's dashboards in docker/grafana/provisioning, after a change of their source in docker/grafana/dashboards
 dashboards: $(VENV)/test-ready

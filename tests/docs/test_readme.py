@@ -4,6 +4,7 @@ is short."""
 from __future__ import annotations
 
 import re
+import runpy
 import subprocess
 import sys
 import tomllib
@@ -11,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.script.file_access import functions
 from tests.conftest import Grapevine
 from tests.ports import free_address
 
@@ -63,18 +63,9 @@ def test_the_readme_is_short() -> None:
     assert len(re.findall(r"\w[\w.,:'/=-]*", text)) <= MOST_WORDS
 
 
-def test_the_page_of_limits_names_all_that_is_patched() -> None:
-    page = (ROOT / "docs/reference/limits.md").read_text().partition("## What Grapevine patches")[2]
-    code = "".join(path.read_text() for path in (ROOT / "peer/grapevine/script").rglob("*.py"))
-    names = set(re.findall(r'patched\([\w.]+, "(\w+)"', code))
-    names |= {
-        name
-        for key, group in vars(functions).items()
-        if key.isupper() and key not in ("SAVE_ARGUMENTS", "TEXT_BYTES")
-        for _, name in group
-    }
-    assert {"__call__", "rmtree"} <= names
-    assert names <= set(re.findall(r"\w+", page))
+def test_the_table_of_patches_is_current() -> None:
+    generator = runpy.run_path(str(ROOT / "bench/pages/patches_page.py"))
+    assert generator["PAGE"].read_text() == generator["page"](), "run `make api`"
 
 
 def test_the_page_of_the_package_needs_no_other_file() -> None:

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.channel.variables import CLUSTER
+from grapevine.channel.events import ClusterJoined, Event, PageServed, emit
+from grapevine.channel.variables import CLUSTER, EVENTS
 from grapevine.launch import slurm
 from grapevine.launch.local.gpus import Gpus
 from grapevine.launch.local.processes import number_in_cluster
@@ -70,14 +71,15 @@ def test_the_script_gets_the_job_but_no_rank(monkeypatch: pytest.MonkeyPatch) ->
     assert {*os.environ} == {"SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_STEP_NODELIST"}
 
 
-@pytest.mark.parametrize(("line", "is_stopped"), [("", True), ("grapevine: joined 2 other peers as peer 3", False)])
+@pytest.mark.parametrize(("event", "is_stopped"), [(PageServed(""), True), (ClusterJoined(3, 2), False)])
 async def test_only_a_task_that_has_not_joined_ends_with_the_first_one(
-    line: str, is_stopped: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    event: Event, is_stopped: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     signals: list[int] = []
     monkeypatch.setattr("signal.raise_signal", signals.append)
     monkeypatch.setattr(slurm, "WATCH_SECONDS", 0)
-    (log := tmp_path / "peer-0.log").write_text(line)
+    monkeypatch.setenv(EVENTS, str(log := tmp_path / "events"))
+    emit(event)
     assert await slurm._stop_if_too_late(step(SLURM_JOB_ID="7"), log) == bool(signals) == is_stopped
 
 

@@ -12,20 +12,26 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar
 
+from grapevine.channel.events import Event, decode_events, read_lines
+from grapevine.channel.variables import EVENTS
 from grapevine.launch.tasks.forkserver import context
 from grapevine.protocols.shared_calls.log import NEAR_ENTRIES, NEAR_SECONDS
 from grapevine.system.own_process import exit_at_once
 from tests.script import steady_planner
 
 PATIENCE_SECONDS: Final = 100.0
+
+E = TypeVar("E", bound=Event)
 
 
 class Machine:
@@ -36,7 +42,11 @@ class Machine:
     def __init__(self, words: Sequence[str], folder: Path, log: Path, variables: Mapping[str, str]) -> None:
         self._log = log
         log.write_text("")
-        arguments = [*words], folder, log, {**os.environ, **variables}
+        descriptor, name = tempfile.mkstemp(".events")  # tests compare the folder of the log
+        os.close(descriptor)
+        self._events = Path(name)
+        weakref.finalize(self, self._events.unlink, missing_ok=True)
+        arguments = [*words], folder, log, {**os.environ, EVENTS: str(self._events), **variables}
         self._process = context().Process(target=_enter, args=arguments)
         self._process.start()
         assert self._process.pid is not None
@@ -58,6 +68,20 @@ class Machine:
             if len(found := self._matches(pattern)) >= count:
                 return found[count - 1]
             assert may_come, f"{len(found)} of {count} lines match {pattern!r}:\n{self.output}"
+            time.sleep(0.05)
+
+    def events(self, kind: type[E]) -> list[E]:
+        """Return the events of one kind that the command and its first script have emitted."""
+        return [each for each in decode_events(read_lines(self._events)) if isinstance(each, kind)]
+
+    def wait_for_event(self, kind: type[E], seconds: float = PATIENCE_SECONDS) -> E:
+        """Wait for the first event of a kind, and return it."""
+        end = time.monotonic() + seconds
+        while True:
+            may_come = self.is_running and time.monotonic() < end
+            if found := self.events(kind):
+                return found[0]
+            assert may_come, f"no {kind.__name__}:\n{self.output}"
             time.sleep(0.05)
 
     def wait_for_more(self, pattern: str, count: int) -> None:

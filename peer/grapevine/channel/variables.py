@@ -22,6 +22,9 @@ CLUSTER: Final = "GRAPEVINE_CLUSTER"
 FIRST: Final = "GRAPEVINE_FIRST"
 #: A file that always has the number of steps of the first script (launch/ssh/agent.py).
 STEPS: Final = "GRAPEVINE_STEPS"
+#: A file to which `grapevine run` and its first script append their events (channel/events.py).
+#: The script keeps this variable, so it must not look like an option to other commands.
+EVENTS: Final = "_GRAPEVINE_EVENTS"
 #: Until this file exists, a script that failed before its first step stays in the cluster. Scripts on other hosts start only after joining,
 #: and would otherwise hit the same error one after another.
 HOLD: Final = "GRAPEVINE_HOLD"

@@ -16,6 +16,7 @@ from typing import Annotated
 
 import typer
 
+from grapevine.channel.events import record_error
 from grapevine.cli import script
 from grapevine.cli.certificates import app as certificates_app
 from grapevine.cli.options import (
@@ -87,6 +88,7 @@ def _run() -> None:
     except Fatal as fatal:
         _fail(fatal.code, fatal.sentence)
     except (ConfigError, TopologyError) as error:
+        record_error(error)
         _fail(ExitCode.CONFIG, str(error))
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)

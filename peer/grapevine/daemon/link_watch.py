@@ -7,12 +7,12 @@ import logging
 import math
 from typing import ClassVar, Final
 
+from grapevine.channel.events import LinksChanged, emit
 from grapevine.members.digest import publish_every
 from grapevine.members.links import MAX_FORWARDER, MAX_LINKS, ROUTES, LinkStatus, Pair, by_pair, describe
 from grapevine.monitoring.report.edge_rates import EdgeRates
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.system.logs import event
-from grapevine.system.own_process import print_notice
 from grapevine.transport.base import Transport
 
 log = logging.getLogger("grapevine.peer")
@@ -137,5 +137,10 @@ class LinkWatch:
                 log.warning("peer %d: %s", slot, describe({pair: link}, link.route), extra=fields)
         if self._prints and self._printing[0] is self:
             for route in ROUTES:
-                if sentence := describe(changed, route):
-                    print_notice(f"warning: {sentence}. {FIX}" if route == "missing" else sentence)
+                links = [
+                    (*pair, each.forwarder, each.round_trip_seconds)
+                    for pair, each in changed.items()
+                    if each.route == route
+                ]
+                if links:
+                    emit(LinksChanged(route, links, FIX if route == "missing" else ""))

@@ -18,11 +18,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
+from grapevine.channel.events import ClusterJoined, ClusterStarted, decode_events, read_lines
+from grapevine.channel.variables import EVENTS
 from grapevine.launch.addresses import address_to_listen_at, own_host
 from grapevine.launch.local.gpus import Gpus
 from grapevine.launch.local.processes import launch
 from grapevine.launch.node_lists import expand
-from grapevine.launch.ssh.attempt import JOINED
 from grapevine.options.request import ClusterRequest
 from grapevine.security.secret import create_secret, state_folder
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -181,7 +182,9 @@ async def launch_task(
         if not step.task or log_dir is None:
             stack.callback(step.secret_file.unlink, missing_ok=True)
             return await running
-        watching = asyncio.create_task(_stop_if_too_late(step, log_dir / "peer-0.log"))
+        events = Path(stack.enter_context(TemporaryDirectory(prefix="grapevine-")), "events")
+        os.environ[EVENTS] = str(events)
+        watching = asyncio.create_task(_stop_if_too_late(step, events))
         stack.callback(watching.cancel)
         code = await running
         if watching.done() and watching.result():
@@ -191,7 +194,7 @@ async def launch_task(
     return code
 
 
-async def _stop_if_too_late(step: Step, log: Path) -> bool:
+async def _stop_if_too_late(step: Step, events: Path) -> bool:
     """Stop this task and return True if the first task exits before this one joins.
 
     Otherwise a script that fails early would hold its nodes for ten minutes.
@@ -199,9 +202,8 @@ async def _stop_if_too_late(step: Step, log: Path) -> bool:
     while True:
         has_ended = not step.secret_file.exists()
         await asyncio.sleep(WATCH_SECONDS)
-        with suppress(OSError), log.open(errors="replace") as lines:
-            if any(map(JOINED.search, lines)):
-                return False
+        if any(isinstance(each, ClusterStarted | ClusterJoined) for each in decode_events(read_lines(events))):
+            return False
         if has_ended:
             print_notice(f"task {step.task} is exiting, because the first task ended before this one could join")
             signal.raise_signal(signal.SIGTERM)

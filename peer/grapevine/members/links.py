@@ -53,16 +53,16 @@ def format_round_trip(seconds: float) -> str:
     return "-" if math.isnan(seconds) else f"{1000 * seconds:.{1 if seconds < 0.00995 else 0}f} ms"
 
 
-def describe(links: Mapping[Pair, LinkStatus], route: str) -> str:
-    """Return a message about the links with this route, or "" if there are none."""
-    names = [_name(pair, link) for pair, link in links.items() if link.route == route]
+def describe(links: Mapping[Pair, LinkStatus], route: str, hosts: Mapping[int, str] | None = None) -> str:
+    """Return a message about the links with this route, or "" if there are none. `hosts` has names for peers."""
+    names = [_name(pair, link, hosts or {}) for pair, link in links.items() if link.route == route]
     more = f", and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     noun = "links" if len(names) > 1 else "link"
     return f"{route} {noun} between peers {', '.join(names[:MAX_NAMED])}{more}" if names else ""
 
 
-def _name(pair: Pair, link: LinkStatus) -> str:
+def _name(pair: Pair, link: LinkStatus, hosts: Mapping[int, str]) -> str:
     details = [f"through {link.forwarder}"] if link.forwarder else []
     if link.answers:
         details.append(f"round trip {format_round_trip(link.round_trip_seconds)}")
-    return f"{pair[0]} and {pair[1]}" + (f" ({', '.join(details)})" if details else "")
+    return " and ".join(hosts.get(peer, str(peer)) for peer in pair) + (f" ({', '.join(details)})" if details else "")

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import torch
 
-from grapevine.channel.variables import DAEMON, INPUT, UNUSED
+from grapevine.channel.variables import DAEMON, EVENTS, INPUT, UNUSED
 from grapevine.script.cluster import Cluster
 from grapevine.script.file_access.redirection import is_path
 from grapevine.script.patching import Method, patched
@@ -81,6 +81,7 @@ class Children:
             if not rest and is_list and (child := self._command(words, options)):
                 variable, descriptors = self._cluster.lend()
                 own = {**self._variables, DAEMON: variable, UNUSED: str(self._unused)}
+                own |= {EVENTS: os.environ[EVENTS]} if EVENTS in os.environ else {}
                 self._num_started += 1
                 if (chunks := own.pop(INPUT, None)) and options.get("stdin") is None:
                     own[INPUT] = f"{chunks}-{self._num_started}"

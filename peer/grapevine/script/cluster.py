@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import torch
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+from torch.optim.optimizer import Optimizer
 
 from grapevine.balancing.summary import total_speedup_message
 from grapevine.channel.messages import DEFAULT_ENGINE_OFFSET, Interrupt
@@ -25,10 +25,14 @@ from grapevine.script.daemon_connection import ClusterError, DaemonConnection, c
 from grapevine.script.devices.unsupported import unsupported_device, watching_devices
 from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.file_access.listing_order import common_order, sorted_order
+from grapevine.script.global_hooks import (
+    AFTER_STEP,
+    hooked,
+)
 from grapevine.script.gossip.gossip_loop import GossipLoop
 from grapevine.script.group_of_one import group_of_one
 from grapevine.script.loader import batches
-from grapevine.script.patching import outside_compiler
+from grapevine.script.patching import picklable_originals
 from grapevine.script.progress import ProgressReporter
 from grapevine.script.randomness.site_random import private_randomness
 from grapevine.script.recovery.sources import SourceDigests
@@ -166,8 +170,8 @@ class Cluster:
             self._patches.enter_context(self.context.scope.active())
         self._patches.enter_context(group_of_one())
         self._patches.enter_context(watching_devices(self._train_alone))
-        report = outside_compiler(ProgressReporter(self._daemon.send).after_step)
-        self._patches.callback(register_optimizer_step_post_hook(report).remove)
+        self._patches.enter_context(picklable_originals())
+        self._patches.enter_context(hooked(AFTER_STEP, ProgressReporter(self._daemon.send).after_step))
         if request.has_own_data:
             is_whole_process = self.context.optimizers is None
             self._patches.enter_context(

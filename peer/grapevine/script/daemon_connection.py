@@ -13,6 +13,7 @@ from torch import Tensor
 
 from grapevine.balancing.pace import FIX_UNCOMPRESSED, slow_link_message
 from grapevine.channel.connection import Message, open_connection, receive, send
+from grapevine.channel.events import ClusterJoined, ClusterStarted, PageServed, emit
 from grapevine.channel.gossip import FrozenWeightsFile
 from grapevine.channel.messages import (
     DEFAULT_ENGINE_OFFSET,
@@ -125,7 +126,7 @@ class DaemonConnection:
             raise ClusterError("the Grapevine daemon of this loop ended before the next phase")
         self._joined, self.num_others, page = joined, joined.num_others, self.join().page
         if joined.page != page:
-            print_notice(f"web page of this peer: {joined.page}")
+            emit(PageServed(joined.page))
         return joined
 
     def _join(self) -> Joined:
@@ -136,14 +137,11 @@ class DaemonConnection:
             raise ClusterError("the Grapevine daemon of this loop ended before it joined the cluster")
         self.num_others = joined.num_others
         if self.num_others:
-            print_notice(f"joined {_peers(self.num_others)} as peer {joined.peer}")
+            emit(ClusterJoined(joined.peer, self.num_others))
         else:
-            others = "processes on this host" if joined.address.startswith("127.") else "hosts"
-            print_notice(
-                f"started a cluster as peer {joined.peer}; other {others} can join at {joined.entry or joined.address}"
-            )
+            emit(ClusterStarted(joined.peer, joined.entry or joined.address, joined.address.startswith("127.")))
         if joined.page:
-            print_notice(f"web page of this peer: {joined.page}")
+            emit(PageServed(joined.page))
         return joined
 
     def close(self) -> None:

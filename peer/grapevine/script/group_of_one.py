@@ -21,7 +21,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, patched, replaced_value
 from grapevine.script.state.heap import instances_of
 from grapevine.system import torch_internals
 from grapevine.system.exit_codes import ExitCode
@@ -55,8 +55,8 @@ def group_of_one() -> Iterator[None]:
                 (nn.Module, "register_forward_pre_hook", _refusing),
             ):
                 stack.enter_context(patched(owner, name, make))
-            ddp.__call__ = call_module  # shard the forward pass of the wrapped module
-            stack.callback(delattr, ddp, "__call__")
+            # Shard the forward pass of the wrapped module.
+            stack.enter_context(replaced_value(ddp, "__call__", call_module))
             if dist.is_initialized():  # `grapevine.join` comes after the model
                 for each in instances_of(ddp):
                     _examine(each)

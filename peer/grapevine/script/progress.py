@@ -17,10 +17,13 @@ from functools import cache
 from typing import Any, Final
 
 import torch
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+from torch.optim.optimizer import Optimizer
 
 from grapevine.channel.messages import ProgressReport
-from grapevine.script.patching import outside_compiler
+from grapevine.script.global_hooks import (
+    AFTER_STEP,
+    hooked,
+)
 from grapevine.script.state.heap import referrers_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.training.devices import accelerators_of
@@ -115,7 +118,7 @@ def counted_steps(path: str) -> Iterator[Callable[[int], None]]:
             nonlocal count
             write(count := count + 1)
 
-        with register_optimizer_step_post_hook(outside_compiler(after_step)):
+        with hooked(AFTER_STEP, after_step):
             yield write
 
 

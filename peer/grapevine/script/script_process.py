@@ -30,6 +30,7 @@ from typing import Any, Final, NoReturn
 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
+from grapevine.channel.events import EndedWithoutStep, StoppedBySignal, emit, record_error
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 from grapevine.system.passed_signals import Receipts
 from grapevine.system.quick_imports import quick_imports
@@ -52,11 +53,11 @@ from grapevine.script.daemon_connection import ClusterError, connect
 from grapevine.script.file_access.listing_order import original_order
 from grapevine.script.file_access.redirection import common_folders, own_files, place_of_model, recorded_files
 from grapevine.script.loader.batches import TrainingComplete
-from grapevine.script.loader.passes import OWN_FOLDER
 from grapevine.script.progress import counted_steps
 from grapevine.script.shared_calls.communicator import PeerNotNeeded
 from grapevine.script.standard_input import common_input
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
+from grapevine.script.user_code import OWN_FOLDER
 from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
@@ -105,7 +106,9 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
     """Print the number of steps, the throughput, and where the model was saved."""
     if cluster.context.is_alone:
         return
-    for sentence in cluster.summary() or [f"{script} ended without a step that Grapevine could distribute"]:
+    if not (summary := cluster.summary()):
+        emit(EndedWithoutStep(script))
+    for sentence in summary:
         print_notice(sentence)
     if model is not None:
         print_notice(f"the model is in {model}")
@@ -188,6 +191,7 @@ def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[B
     if cluster is not None:
         error = cluster.blame(error)
     if isinstance(error, ClusterError | UntestedTorch):
+        record_error(error)
         print_notice(str(error))
         return error.code
     if isinstance(error, TrainingComplete):
@@ -225,7 +229,7 @@ def _code_after_signals() -> int:
     if not stop_signals.received:
         return 0
     code = 128 + (sign := max(stop_signals.received))
-    print_notice(f"the script was stopped by {sign.name}, so its exit code is {code} instead of 0")
+    emit(StoppedBySignal(sign.name, code))
     return code
 
 
@@ -298,6 +302,7 @@ def main() -> NoReturn:
             try:
                 cluster.close(is_complete=not code and not is_unused)
             except ClusterError as error:
+                record_error(error)
                 print_notice(str(error))
                 code = error.code
     code = code or _code_after_signals()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import random
 import sys
 from collections import defaultdict
@@ -18,7 +17,9 @@ from typing import Any
 import numpy
 import torch
 
+from grapevine.script.global_hooks import BEFORE_FORK, IN_FORKED_CHILD, hooked
 from grapevine.script.patching import Method, patched
+from grapevine.script.user_code import origin_of
 
 _Patches = Callable[[], AbstractContextManager[None]]
 #: Keeps the patches of a child process until it ends.
@@ -68,6 +69,8 @@ def _entropy_of_process(lineage: list[int]) -> Iterator[None]:
         return number
 
     with ExitStack() as stack:
+        stack.enter_context(hooked(BEFORE_FORK, entropy.new_child))
+        stack.enter_context(hooked(IN_FORKED_CHILD, entropy.enter_child))
         stack.enter_context(patched(random, "seed", for_python))
         stack.enter_context(patched(random.Random, "seed", for_instance))
         for module in (torch, torch.random):
@@ -128,8 +131,9 @@ class _Entropy:
             0,
         ]  # the seed, and for each process from the first to this one the number of its children
         self._counts: defaultdict[str, Iterator[int]] = defaultdict(count)
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(before=self.new_child, after_in_child=lambda: self._lineage.append(0))
+
+    def enter_child(self) -> None:
+        self._lineage.append(0)
 
     def new_child(self) -> list[int]:
         """Count a child process, and return its lineage."""
@@ -146,7 +150,7 @@ class _Entropy:
 def _caller() -> FrameType:
     """Return the frame that needs a seed."""
     frame = sys._getframe()
-    while frame.f_back is not None and frame.f_globals.get("__name__") in (__name__, "random"):
+    while frame.f_back is not None and frame.f_globals.get("__name__") in (__name__, patched.__module__, "random"):
         frame = frame.f_back
     return frame
 
@@ -154,6 +158,6 @@ def _caller() -> FrameType:
 def _is_library(frame: FrameType) -> bool:
     """Return whether the caller is a library, which may need unique names from `random.Random()`, as `tempfile` and `datasets` do."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
-    is_installed = any(folder in frame.f_code.co_filename for folder in ("site-packages", "dist-packages"))
+    is_installed = origin_of(frame.f_code.co_filename) == "package"
     is_cache = frame.f_globals.get("__name__") == "datasets.fingerprint"  # also in an editable installation
     return package != "__main__" and (is_installed or is_cache or package in sys.stdlib_module_names)

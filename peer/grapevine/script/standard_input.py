@@ -19,7 +19,7 @@ from typing import Any, Final
 from numpy.lib.npyio import DataSource
 
 from grapevine.channel.variables import INPUT_ENDED
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, patched, replaced_value
 
 #: The newest chunks are kept up to this size. Each file counts as at least one block.
 MAX_BYTES: Final = 1 << 28
@@ -206,7 +206,7 @@ def common_input(folder: str, files: str, *, is_first: bool) -> Iterator[None]:
     with ExitStack() as patches:
         patches.enter_context(patched(DataSource, "open", opening_for_numpy))
         for name in ("stdin", "__stdin__"):
-            patches.enter_context(patched(sys, name, lambda _: stream))
+            patches.enter_context(replaced_value(sys, name, stream))
         patches.enter_context(patched(builtins, "input", lambda old: wraps(old)(partial(source.input, old))))
         for owner in (builtins, io):
             patches.enter_context(patched(owner, "open", opening))

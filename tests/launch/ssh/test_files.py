@@ -169,17 +169,17 @@ async def test_a_second_host_does_not_replace_files_with_similar_names(rig: Rig)
     write(rig.there, *unsaved, *others, text="first")
     await rig.bring()
     write(rig.there, *unsaved, *others, text="second")
-    await rig.bring(lacking="still the older file: best_model.pt, a (1).pt; copy these files from another peer")
+    await rig.bring(lacking=unsaved)
     assert [name for name in unsaved + others if (rig.here / name).read_text() == "second"] == unsaved
 
 
 async def test_an_unsaved_file_comes_from_the_first_host_that_saved_it(rig: Rig) -> None:
-    notice = "still the older file: best.pt; copy these files from another peer"
+    names = ["best.pt"]
     write(rig.there, "best.pt", text="old")
-    await rig.bring(unsaved=notice)
-    for text, unsaved in (("also old", notice), ("current", ""), ("ended early", "")):
+    await rig.bring(unsaved=names)
+    for text, unsaved in (("also old", names), ("current", []), ("ended early", [])):
         write(rig.there, "best.pt", text=text)
-        await rig.bring(lacking=notice, unsaved=unsaved)
+        await rig.bring(lacking=names, unsaved=unsaved)
     assert (rig.here / "best.pt").read_text() == "current"
 
 
@@ -187,7 +187,7 @@ async def test_a_second_host_adds_only_what_the_first_has_unsaved(rig: Rig) -> N
     write(rig.there, "log.csv", "best.pt", text="first")
     await rig.bring()
     write(rig.there, "log.csv", "best.pt", "step-5.pt", text="second")
-    await rig.bring(lacking="still the older file: best.pt; copy these files from another peer")
+    await rig.bring(lacking=["best.pt"])
     assert [(rig.here / name).read_text() for name in ("log.csv", "best.pt", "step-5.pt")] == [
         "first",
         "second",

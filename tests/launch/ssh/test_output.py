@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import ast
 import threading
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import grapevine.script
-from grapevine.launch.ssh import attempt, terminal
+from grapevine.launch.ssh import terminal
 from grapevine.launch.ssh.output import MAX_LINE_BYTES, Lines, Notices, Stream
-from grapevine.launch.ssh.terminal import for_launcher
 
 
 def shown(first: bytes, before: bytes, after: bytes, *, has_failed: bool = False) -> bytes:
@@ -68,28 +64,6 @@ def test_a_notice_can_interrupt_a_line_and_arrive_in_pieces() -> None:
     assert notices.split(b" now\n\r6%") == ["connected now", b"\r6%"]
 
 
-def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
-    texts = []
-    for name in (
-        "daemon_connection",
-        "file_access/stale_weights",
-        "cluster",
-        "script_process",
-        "shared_calls/recovery/fast_forward",
-        "shared_calls/recovery/progress_bar",
-        "shared_calls/communicator",
-        "gossip/gossip_loop",
-    ):
-        for node in ast.walk(ast.parse(Path(grapevine.script.__file__).parent.joinpath(f"{name}.py").read_text())):
-            if isinstance(node, ast.JoinedStr | ast.Constant):
-                pieces = node.values if isinstance(node, ast.JoinedStr) else [node]
-                texts.append("".join(str(each.value) if isinstance(each, ast.Constant) else "0" for each in pieces))
-    for pattern in (attempt.JOINED, attempt.BEHIND, attempt.UNSAVED):
-        assert len({*filter(pattern.match, texts)}) >= 2, pattern
-    for phrase in (attempt.IDLE, attempt.LEFT, attempt.INSIDE):
-        assert any(phrase in text for text in texts), phrase
-
-
 def test_a_line_without_an_end_takes_limited_memory() -> None:
     lines, notices, piece = Lines(), Notices(), b"grapevine: " + b"." * MAX_LINE_BYTES
     lines.add(piece)
@@ -111,13 +85,3 @@ def test_output_that_nobody_reads_is_left_out_with_one_line(monkeypatch: pytest.
             shown.notify(letter)
         is_read.set()
     assert written == [b"grapevine: a\n", b"grapevine: b\n", terminal.LEFT_OUT]
-
-
-def test_the_launcher_names_hosts_and_ssh_in_the_notices_about_links() -> None:
-    links = "forwarded links between peers 0 and 1 (through 127.0.0.1:4604, round trip 11 ms), 0 and 2 (through peer 1)"
-    expected = (
-        "forwarded links between peers alice and bob (through ssh, round trip 11 ms), alice and 2 (through peer 1)"
-    )
-    assert for_launcher(links, {"0": "alice", "1": "bob"}) == expected
-    start = "started a cluster as peer 0"
-    assert for_launcher(f"{start}; other hosts can join at 10.0.0.2:7000", {}) == start

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Final, NamedTuple
 
+from grapevine.channel.events import WeightsLost
 from grapevine.protocols.shared_calls.log import MAX_BYTES
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES
-from grapevine.script.shared_calls.communicator import NO_WEIGHTS
 from tests.protocols.shared_calls.script import USED, Job
 from tests.protocols.shared_calls.simulation import Process, Simulation
 
@@ -152,7 +152,7 @@ def check(simulation: Simulation, process: Process) -> None:
     if process.outcome == "right":
         assert script.figures == expected.figures, name
         assert script.optimizer.weights.equal(expected.optimizer.weights), f"{name} has wrong weights"
-    elif process.outcome in (NO_WEIGHTS, "without weights"):
+    elif process.outcome in (str(WeightsLost()), "without weights"):
         assert process.slot != process.machine or not process.had_donor, f"{name}, although another machine had them"
     elif "joined too late" in process.outcome:
         assert simulation.log_bytes < MAX_BYTES, name

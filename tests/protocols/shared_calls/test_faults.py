@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from grapevine.script.shared_calls.communicator import NO_WEIGHTS
+from grapevine.channel.events import WeightsLost
 from tests.protocols.shared_calls.schedule import (
     LARGE,
     Fault,
@@ -75,7 +75,7 @@ def test_a_machine_that_is_still_behind_at_the_end_gets_the_final_state() -> Non
 
 def test_a_fast_forward_ends_with_an_error_if_the_weights_are_lost() -> None:
     simulation = simulate(Schedule(replace(JOB, loading=0.05), (1.0,), (Fault(6, "join", 1), Fault(7.5, "kill", 0))))
-    assert outcomes(simulation) == ["killed", NO_WEIGHTS]
+    assert outcomes(simulation) == ["killed", str(WeightsLost())]
 
 
 @pytest.mark.parametrize("at", [3.2, 3.5])

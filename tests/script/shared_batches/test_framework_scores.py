@@ -77,7 +77,7 @@ def test_a_file_of_another_step_is_copied_only_from_the_corresponding_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: dict[str, int], skipped: dict[str, int], content: bytes | None
 ) -> None:
     warnings: list[str] = []
-    monkeypatch.setattr("grapevine.script.shared_batches.best_model.print_warning", warnings.append)
+    monkeypatch.setattr("grapevine.channel.events.print_warning", warnings.append)
     with chdir(tmp_path):
         described = save(run, is_skipping=False).describe()
         save(skipped, is_skipping=True).repair(described, range(2, 40))

@@ -34,8 +34,6 @@ WAITING_SECONDS: Final = 5.0
 ABANDONED_SECONDS: Final = 24 * 3600.0
 #: The prefix of a queue's name, and the number of digits of the command's hash that follow it.
 QUEUE, KEY_DIGITS = ".grapevine-", 12
-#: The notice of a peer that gives up its position in the queue.
-TOO_LATE: Final = "this peer is exiting, because the other peers in this folder finished before it could join"
 
 
 class Ticket(NamedTuple):

@@ -13,6 +13,7 @@ from itertools import count
 from pathlib import Path
 from zlib import crc32
 
+from grapevine.channel.events import RunIncomplete, emit
 from grapevine.channel.journal_place import JOURNALS, JournalPlace
 from grapevine.channel.reached import ReachedStep
 from grapevine.channel.variables import CLUSTER
@@ -128,7 +129,7 @@ class Workplaces:
             print_notice(f"can't write the results: {error}")
             return False
         print_notice(f"the results come from process {number}")
-        print_notice(reached.missing_sites)
+        emit(RunIncomplete(reached.missing_sites))
         return True
 
     def close(self) -> None:

@@ -19,12 +19,14 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+from grapevine.channel.events import RunIncomplete, TooLateToJoin, emit
 from grapevine.channel.reached import ENDED_WITHOUT, ReachedStep
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.channel.variables import (
     CLUSTER,
     CORES,
     DAEMON,
+    EVENTS,
     FILES,
     FIRST,
     INPUT,
@@ -33,7 +35,6 @@ from grapevine.channel.variables import (
     STARTED,
     WARNINGS,
 )
-from grapevine.launch.folders.shared_folder import TOO_LATE
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
 from grapevine.launch.local.inputs import CHUNKS, PipedInput, mark_input, named_descriptors, open_inputs, reject_pipes
@@ -196,7 +197,7 @@ async def _run_workers(
             return reload
         code = await asyncio.to_thread(_write_results, request, places, code, others)
         if not code and (notice := _missing_sites(Path(files), workers if request.has_own_data else ())):
-            print_notice(notice)
+            emit(RunIncomplete(notice))
             code = ExitCode.INCOMPLETE
     drop_site_seed(request, code)
     return code if code >= 0 else 128 - code
@@ -224,7 +225,7 @@ async def _stop_if_too_late(
     """
     while not (joined or first_ended.done()):
         if await asyncio.to_thread(places.is_awaited) and not joined:
-            print_notice(TOO_LATE)
+            emit(TooLateToJoin())
             stopped.set()
             for worker in workers:
                 worker.kill()  # a script's SIGTERM handler could save the untrained model
@@ -425,7 +426,7 @@ class Worker:
         self._receipts = receipts
         self._last = b""
         self._was_stopped = False
-        hidden = {*RANKS, CLUSTER, FIRST, *own_variables}
+        hidden = {*RANKS, CLUSTER, FIRST, *own_variables, *([EVENTS] if number else [])}
         env = {**{name: value for name, value in os.environ.items() if name not in hidden}, **variables}
         env |= {"PWD": str(folder)} if folder else {}
         with nullcontext() if is_shown else hidden_terminal() as terminal:

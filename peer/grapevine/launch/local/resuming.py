@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from grapevine.channel.events import CheckpointRefused
 from grapevine.channel.variables import CLUSTER
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.options.request import ClusterRequest
@@ -33,10 +34,11 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     if (found := files.read_newest(folder, print_notice)) is not None:
         seed, changes = found.header.seed, files.changes(found.header, words)
         if changes and not request.resumes_changed:
-            raise ConfigError(
-                f"--checkpoint: can't continue from {found.path}, because {changes}. Choose another folder to start from scratch, or add "
+            advice = (
+                "Choose another folder to start from scratch, or add "
                 f"--resume-changed if the first {found.header.steps} steps would be the same"
             )
+            raise CheckpointRefused(str(found.path), changes, advice).as_error(ConfigError)
         print_notice(f"the script fast-forwards to the checkpoint of step {found.header.steps} in {folder}")
     return request._replace(words=words, run_seed=seed, seed=None if request.seed is None else seed)
 
@@ -50,9 +52,9 @@ def _check_engine(request: ClusterRequest, folder: Path) -> None:
     else:
         return
     if (saved == "--split loader") != (request.splits_loader and not request.is_gossip):
-        raise ConfigError(
-            f"--checkpoint: can't continue from {folder}, because its checkpoints belong to a run with {saved}. Use the options of "
-            "that run, or choose another folder to start from scratch"
+        advice = "Use the options of that run, or choose another folder to start from scratch"
+        raise CheckpointRefused(str(folder), f"its checkpoints belong to a run with {saved}", advice).as_error(
+            ConfigError
         )
 
 

@@ -20,8 +20,9 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+from grapevine.channel.events import read_lines
 from grapevine.channel.journal_place import JOURNALS
-from grapevine.channel.variables import HOLD, STEPS
+from grapevine.channel.variables import EVENTS, HOLD, STEPS
 from grapevine.launch.folders.shared_folder import QUEUE
 from grapevine.launch.local.gpus import find_gpus
 from grapevine.launch.slots.known_peers import KnownPeers, remember
@@ -29,6 +30,7 @@ from grapevine.launch.ssh import messages
 from grapevine.launch.ssh.messages import (
     DropCheckpoints,
     Ended,
+    Events,
     Failed,
     Fetch,
     Keep,
@@ -121,6 +123,7 @@ class Agent:
         self._ports = ProbedPorts()
         self._entrance: Entrance | None = None
         self._process: subprocess.Popen[bytes] | None = None
+        self._events, self._events_offset, self._reading = place.temporary / ".events", 0, threading.Lock()
 
     def serve(self, source: IO[bytes]) -> None:
         """Handle messages until the input ends."""
@@ -161,6 +164,7 @@ class Agent:
     def _handle(self, message: Message, data: bytes) -> None:
         match message:
             case Ping():
+                self._send_events()  # the script may have redirected its output
                 self._send(Ping(self._steps()))
             case Setup():
                 self._send(self._set_up(message))
@@ -261,6 +265,7 @@ class Agent:
             "PWD": str(self._folder),
             messages.ROOT: str(self._place.root) if self._folder.is_relative_to(self._place.root) else "",
             STEPS: str(self._place.temporary / ".steps"),
+            EVENTS: str(self._events),
             "PYTHONUNBUFFERED": "1",
             "TMPDIR": str(self._place.temporary),
             "XDG_STATE_HOME": str(self._place.temporary / ".state"),
@@ -286,6 +291,12 @@ class Agent:
             return int.from_bytes((self._place.temporary / ".steps").read_bytes())
         return 0
 
+    def _send_events(self) -> None:
+        with self._reading:
+            if lines := read_lines(self._events, self._events_offset):
+                self._events_offset += len(lines)
+                self._send(Events(), lines)
+
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         pipes = enumerate((process.stdout, process.stderr), 1)
         readers = [threading.Thread(target=self._forward, args=each, daemon=True) for each in pipes]
@@ -296,11 +307,13 @@ class Agent:
             os.killpg(process.pid, signal.SIGKILL)
         for reader in readers:
             reader.join(END_SECONDS)
+        self._send_events()
         self._send(Ended(code if code >= 0 else 128 - code, self._steps()))
 
     def _forward(self, stream: int, pipe: IO[bytes]) -> None:
         root = os.fsencode(self._place.root)
         while data := os.read(pipe.fileno(), PART_BYTES):
+            self._send_events()
             self._send(Output(stream), data.replace(root + b"/", b"/"))  # the user sees the paths of their own host
 
 

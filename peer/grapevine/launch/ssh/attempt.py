@@ -1,26 +1,16 @@
-"""One start of `grapevine run` on a host, and what its output shows about it."""
+"""One start of `grapevine run` on a host, and what its events show about it."""
 
 from __future__ import annotations
 
 import asyncio
-import re
 import time
-from typing import Final
 
-from grapevine.channel.reached import ENDED_WITHOUT
-from grapevine.launch.folders.shared_folder import TOO_LATE
+from grapevine.channel import events
 from grapevine.launch.ssh.connection import Connection
 from grapevine.launch.ssh.messages import Ready
 from grapevine.launch.ssh.output import Lines, Notices
 from grapevine.launch.ssh.results import HostFiles
 
-#: Patterns that recognize Grapevine's messages in a script's output.
-JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
-BEHIND: Final = re.compile(r"this peer .*fast-forward")
-UNSAVED: Final = re.compile(r"not written, because|this peer ended before it received the current weights")
-IDLE, LEFT, INSIDE = "ended without a step", "has left the cluster", "ended inside its training loop"
-STOPPED: Final = "the script was stopped by"
-PAGE: Final = "web page of this peer"
 LAST_LINES, LAST_BYTES = 20, 1 << 14
 
 
@@ -34,7 +24,9 @@ class Attempt:
         peer: Its peer id, once it has joined.
         was_behind: Whether it has fast-forwarded.
         differs: Whether it has left the cluster to train alone.
-        unsaved: Its warnings about files that it did not write.
+        lacks_files: Whether some of its results must come from another host.
+        unsaved: The relative paths of those results, as far as they are known.
+        refuses_checkpoint: Whether its checkpoint belongs to a different run.
         is_idle: Whether its script exited without running a step.
         is_dropped: Whether its output and files are ignored.
         steps: How many optimizer steps its script has run or skipped.
@@ -52,7 +44,9 @@ class Attempt:
         self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self.lines, self.notices, self.seen = {1: Lines(), 2: Lines()}, Notices(), HostFiles()
         self.peer: str | None = None
-        self.was_behind, self.differs, self.is_dropped, self.unsaved = is_late, False, False, ""
+        self.was_behind, self.differs, self.is_dropped = is_late, False, False
+        self.lacks_files, self.unsaved = False, set[str]()
+        self.refuses_checkpoint = False
         self.is_idle, self.began_at = False, time.monotonic()
         self.steps, self.is_early, self.lacks_mean = 0, False, False
         self.is_stopped, self.is_silent, self.page = False, False, ""
@@ -75,12 +69,12 @@ class Attempt:
     @property
     def is_complete(self) -> bool:
         """Whether it has all results of the training."""
-        return self.has_succeeded and not (self.differs or self.is_idle or self.is_early or self.unsaved)
+        return self.has_succeeded and not (self.differs or self.is_idle or self.is_early or self.lacks_files)
 
     @property
     def rank(self) -> tuple[bool, ...]:
         """Sort key that puts the attempt with the most complete output and files first."""
-        return self.differs, self.is_idle, self.is_early, bool(self.unsaved), self.was_behind, not self.ready.is_shared
+        return self.differs, self.is_idle, self.is_early, self.lacks_files, self.was_behind, not self.ready.is_shared
 
     @property
     def last_lines(self) -> list[str]:
@@ -90,17 +84,30 @@ class Attempt:
     def see_errors(self, data: bytes) -> None:
         self._last = (self._last + data)[-LAST_BYTES:]
 
-    def see_notice(self, sentence: str) -> None:
-        if found := JOINED.match(sentence):
-            self.peer = found[1]
-        if sentence.startswith(PAGE):
-            self.page = sentence
-        self.was_behind |= bool(BEHIND.match(sentence))
-        self.differs |= sentence.startswith(f"peer {self.peer} ") and LEFT in sentence
-        self.is_stopped |= sentence.startswith(STOPPED)
-        self.lacks_site |= sentence.startswith(ENDED_WITHOUT)
-        self.is_too_late |= sentence == TOO_LATE
-        self.is_idle |= IDLE in sentence
-        self.lacks_mean |= INSIDE in sentence
-        if UNSAVED.match(sentence):
-            self.unsaved += f"{sentence}\n"
+    def see_event(self, event: events.Event) -> None:
+        match event:
+            case events.ClusterStarted(peer) | events.ClusterJoined(peer):
+                self.peer = str(peer)
+            case events.PageServed():
+                self.page = str(event)
+            case events.FastForwarding() | events.FastForwarded() | events.WeightsLost():
+                self.was_behind = True
+            case events.EndedWithoutWeights():
+                self.was_behind = self.lacks_files = True
+            case events.UnsavedFiles(names):
+                self.lacks_files = True
+                self.unsaved.update(names)
+            case events.ClusterLeft():
+                self.differs = True
+            case events.StoppedBySignal():
+                self.is_stopped = True
+            case events.RunIncomplete():
+                self.lacks_site = True
+            case events.TooLateToJoin():
+                self.is_too_late = True
+            case events.EndedWithoutStep():
+                self.is_idle = True
+            case events.EndedInsideLoop():
+                self.lacks_mean = True
+            case events.CheckpointRefused() | events.DifferentRun():
+                self.refuses_checkpoint = True

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeVar
 
 from grapevine.launch.ssh import messages
-from grapevine.launch.ssh.messages import Ended, Failed, Message, Output, Part, Ping, Progress
+from grapevine.launch.ssh.messages import Ended, Events, Failed, Message, Output, Part, Ping, Progress
 from grapevine.launch.ssh.pythons import MISSING, Search
 from grapevine.system.event_loop import first_of
 from grapevine.system.version import __version__
@@ -63,7 +63,7 @@ class Connection:
     """Sends requests to a host over ssh, and dispatches its replies and events.
 
     Attributes:
-        on_event: Called with each Output, Ended, Ping and Progress.
+        on_event: Called with each Output, Events, Ended, Ping and Progress.
         on_part: Called with each Part.
         closed: Done when the connection has ended, with the reason.
         heard_at: When the last bytes arrived.
@@ -175,7 +175,7 @@ class Connection:
                     continue
                 if isinstance(message, Failed):
                     self._end(Unusable(message.sentence))
-                elif isinstance(message, Output | Ended | Ping | Progress):
+                elif isinstance(message, Output | Events | Ended | Ping | Progress):
                     self._num_parts += isinstance(message, Progress)
                     self.on_event(message, data)
                 elif isinstance(message, Part):

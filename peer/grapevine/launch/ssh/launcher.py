@@ -133,7 +133,7 @@ class Launcher:
                     )
             await self._wait_for_change()
 
-    async def _bring(self, attempt: Attempt, *, is_final: bool = True, lacking: str | None = None) -> None:
+    async def _bring(self, attempt: Attempt, *, is_final: bool = True, lacking: set[str] | None = None) -> None:
         if not attempt.ready.is_shared:
             self._results.known = self._job.copy.stamps | self._results.known
             await self._results.bring(
@@ -156,7 +156,7 @@ class Launcher:
                     where = f"; the results stay in {best.name}:{(await best.connection.ask(Keep(), Keep)).folder}"
                 self._terminal.notify(f"can't write {error.filename}: {error.strerror}{where}")
                 return True
-            for other in ranked if best.unsaved else ():
+            for other in ranked if best.lacks_files else ():
                 if other is not best and not other.differs:
                     with suppress(Lost, Unusable, OSError):
                         await self._bring(other, lacking=best.unsaved)

@@ -120,6 +120,10 @@ class Output(NamedTuple):
     stream: int
 
 
+class Events(NamedTuple):
+    """Its bytes are new events of the host (channel/events.py). They arrive before the Output with their messages."""
+
+
 class Stop(NamedTuple):
     """Asks an agent to signal its scripts.
 
@@ -229,6 +233,7 @@ Message: TypeAlias = (
     | Start
     | Release
     | Output
+    | Events
     | Stop
     | Ended
     | Listing

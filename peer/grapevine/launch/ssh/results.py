@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import filecmp
 import os
-import re
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from itertools import count, dropwhile
 from pathlib import Path
@@ -55,14 +54,20 @@ class Results:
         self._has_outside = False
 
     async def bring(
-        self, connection: Connection, seen: HostFiles, *, is_final: bool, lacking: str | None = None, unsaved: str = ""
+        self,
+        connection: Connection,
+        seen: HostFiles,
+        *,
+        is_final: bool,
+        lacking: Container[str] | None = None,
+        unsaved: Container[str] = (),
     ) -> None:
         """Fetch the new files of a host, and delete those that its script has deleted again. Raise OSError, Lost or Unusable.
 
         Args:
-            lacking: If set, fetch only files that no host has delivered, and those that this warning text lists.
+            lacking: If set, fetch only files that no host has delivered, and those with these relative paths.
                 The first host that replaces such a file wins.
-            unsaved: With `lacking`, this host's own warnings. The files that they list are outdated there too, and replace nothing.
+            unsaved: With `lacking`, the files that are outdated on this host too.
         """
         listed = (await connection.ask(Listing({}), Listing)).stamps
         listed = {name: now for name, now in listed.items() if name.startswith("/")}
@@ -77,7 +82,7 @@ class Results:
         arrived = await self._fetch(connection, sorted(due))
         seen.fetched |= {name: due[name] for name in arrived}
         if lacking is not None:
-            self._replaced.update(name for name in arrived if not _is_listed(self._relative(name), unsaved))
+            self._replaced.update(name for name in arrived if self._relative(name) not in unsaved)
         for name in sorted(seen.fetched.keys() - listed.keys(), reverse=True):
             del seen.fetched[name]
             with suppress(OSError):
@@ -86,10 +91,10 @@ class Results:
                 elif stamp(path := self._path(name)) == self.known.get(path):
                     path.unlink()
 
-    def _should_replace(self, name: str, lacking: str, unsaved: str) -> bool:
+    def _should_replace(self, name: str, lacking: Container[str], unsaved: Container[str]) -> bool:
         """Return whether the local file is still outdated, and this host's version is not."""
         relative = self._relative(name)
-        return name not in self._replaced and _is_listed(relative, lacking) and not _is_listed(relative, unsaved)
+        return name not in self._replaced and relative in lacking and relative not in unsaved
 
     async def newest_checkpoint(self, connection: Connection) -> str:
         """Return the name of a host's latest checkpoint, or "" if it has none or is lost. Later checkpoints sort higher."""
@@ -190,11 +195,6 @@ class Results:
         backup = next(path for i in count(1) if not (path := Path(f"{target}.~{i}~")).exists())
         target.rename(backup)
         self._notify(f"the hosts did not have {self._relative(target)}; the older file is now {backup.name}")
-
-
-def _is_listed(name: str, notices: str) -> bool:
-    """Return whether a file is an item of a list in these notices, such as "...: a.pt, b.pt; ..."."""
-    return re.search(rf"[:,] {re.escape(name)}(,|;| and \d+ more;)", notices) is not None
 
 
 def _is_ordinary(path: Path) -> bool:

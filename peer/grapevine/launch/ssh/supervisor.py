@@ -10,13 +10,14 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
+from grapevine.channel.events import decode_events
 from grapevine.channel.variables import CLUSTER, FIRST
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.install.client import Installations
 from grapevine.launch.ssh.job import Job
-from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Ready, Release, Start
+from grapevine.launch.ssh.messages import Ended, Events, Message, Output, Ping, Ready, Release, Start
 from grapevine.launch.ssh.network.survey import Network
 from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.terminal import Terminal
@@ -41,7 +42,6 @@ LOST_SECONDS: Final = 600.0
 #: Exit codes that prevent a restart, because it would fail again or override the user's signal.
 FINAL_CODES: Final = (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE, *(128 + sign for sign in FOR_SCRIPT))
 MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
-OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkpoint belongs to a different run")
 
 
 class Supervisor:
@@ -315,6 +315,10 @@ class Supervisor:
     def _see(self, attempt: Attempt, message: Message, data: bytes) -> None:
         if isinstance(message, Output):
             self._terminal.add(attempt, message.stream, data)
+        elif isinstance(message, Events):
+            for event in decode_events(data):
+                attempt.see_event(event)
+                self._terminal.see_event(attempt, event)
             if attempt.peer:
                 self._joined.add(attempt.name)
             self._follow()
@@ -361,7 +365,7 @@ class Supervisor:
         lines, earlier = attempt.last_lines, self.running
         if missing := MISSING.match("".join(lines[-1:])):
             raise Unusable(f"its {attempt.ready.python} lacks the module {missing[1]}; {self._job.cure_for_module}")
-        if any(map(OTHER_TRAINING.search, lines)):  # a host without checkpoints would begin again, and replace them
+        if attempt.refuses_checkpoint:  # a host without checkpoints would begin again, and replace them
             self.is_ending, self.code = True, code
             self._terminal.notify("\n".join([f"{attempt.name} can't continue the training:", *lines]))
             return False

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from grapevine.launch.ssh.attempt import JOINED, Attempt
+from grapevine.channel.events import ClusterJoined, ClusterStarted, Event
+from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.output import Stream
 from grapevine.system.exit_codes import ConfigError
 
@@ -34,7 +34,8 @@ class Terminal:
         self.shown: Attempt | None = None
         # A reader such as `less` can block a write for long, and the agents would end without their Pings.
         self._writer = ThreadPoolExecutor(1, "output")
-        self._hosts: dict[str, str] = {}  # by the id of their first peer
+        self._hosts: dict[int, str] = {}  # by the id of their first peer
+        self._reworded: dict[tuple[str, str], str] = {}  # by the host and the message that it is about to print
         self._streams = {number: Stream(partial(self._write, number)) for number in (1, 2)}
         self._is_in_line = self._is_full = False
         self._num_given = self._num_written = 0  # bytes; only the writer changes the second number
@@ -55,6 +56,14 @@ class Terminal:
             if attempt.page and attempt.is_running:  # the page of the last host may be gone
                 self.notify(f"{attempt.name}: {attempt.page}")
 
+    def see_event(self, attempt: Attempt, event: Event) -> None:
+        """Prepare for the message of an event, which follows in the host's output."""
+        if isinstance(event, ClusterStarted | ClusterJoined):
+            self._hosts[event.peer] = attempt.name
+        if (message := event.for_launcher(self._hosts)) != str(event):
+            prefix = "warning: " * event.is_warning
+            self._reworded[attempt.name, f"{prefix}{event}"] = prefix + message
+
     def add(self, attempt: Attempt, number: int, data: bytes) -> None:
         """Handle output of any host.
 
@@ -68,10 +77,7 @@ class Terminal:
             if isinstance(piece, bytes):
                 self._streams[number].add(attempt.lines[number], piece)
                 continue
-            attempt.see_notice(piece)
-            if joined := JOINED.match(piece):
-                self._hosts[joined[1]] = attempt.name
-            piece = for_launcher(piece, self._hosts)
+            piece = self._reworded.pop((attempt.name, piece), piece)
             if piece.startswith("warning: "):
                 if piece not in self._warnings:
                     self._warnings.add(piece)
@@ -106,19 +112,6 @@ class Terminal:
                     file.write(data)
             except OSError as error:
                 self.notify(f"can't write {self._logs.pop(name)}: {error.strerror}; the rest of this output is lost")
-
-
-def for_launcher(notice: str, hosts: Mapping[str, str]) -> str:
-    """Rewrite the notice of a host for the terminal of the launcher.
-
-    Args:
-        hosts: Host names by peer id.
-    """
-    notice = re.sub(r"; other hosts can join at \S+$", "", notice)  # the launcher chooses these addresses
-    if " between peers " not in notice:
-        return notice
-    notice = re.sub(r"through 127\.0\.0\.1:\d+", "through ssh", notice)
-    return re.sub(r"\b\d+(?= and \d)|(?<=\d and )\d+", lambda peer: hosts.get(peer[0], peer[0]), notice)
 
 
 def _write_all(number: int, data: bytes) -> None:

@@ -60,12 +60,7 @@ def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterat
     with ExitStack() as stack:
         for functions, wrap in wrappers.items():
             for module, name in functions:
-                old = getattr(module, name)
                 stack.enter_context(patched(module, name, wrap))
-                if old in os.supports_follow_symlinks:  # `shutil.copystat` only calls the functions in this set
-                    os.supports_follow_symlinks.add(new := getattr(module, name))
-                    if new is not old:
-                        stack.callback(os.supports_follow_symlinks.discard, new)
         yield
 
 
@@ -74,7 +69,7 @@ def patchable_glob() -> Iterator[None]:
     """Let `Path.glob` call the current functions of `os` inside a `with` block. Python 3.13 binds them at import."""
 
     def look_up(old: Method) -> Method:
-        return staticmethod(lambda *args, **options: getattr(os, old.__name__)(*args, **options))
+        return lambda *args, **options: getattr(os, old.__name__)(*args, **options)
 
     globber = getattr(glob, "_StringGlobber", None)
     with ExitStack() as stack:

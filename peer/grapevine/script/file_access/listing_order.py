@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 from zlib import crc32
 
 from grapevine.script.file_access.functions import patchable_glob
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, patched, unpatched
+from grapevine.script.user_code import is_user_file
 from grapevine.system.mirror import original
 
 T = TypeVar("T")
@@ -64,12 +65,12 @@ def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager
         agree: Returns the first value that any peer proposed for a key.
     """
     libraries = tuple(
-        {os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")}
-        | {os.path.join(folder, "") for folder in sys.path if str(folder).endswith("site-packages")}
+        os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")
     )
 
     def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
-        if os.path.abspath(os.fsdecode(path or ".")).startswith(libraries):
+        folder = os.path.abspath(os.fsdecode(path or "."))
+        if folder.startswith(libraries) or not is_user_file(folder):
             return entries
         by_name = sorted(range(len(names)), key=names.__getitem__)
         ranks = array("I", sorted(range(len(names)), key=by_name.__getitem__))
@@ -87,7 +88,7 @@ def sorted_order() -> AbstractContextManager[None]:
 
 def original_order() -> AbstractContextManager[None]:
     """List a private copy of a folder in the order of its original, inside a `with` block."""
-    listdir = os.listdir
+    listdir = unpatched(os, "listdir")
 
     def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
         folder = Path(os.path.realpath(os.fsdecode(path or ".")))

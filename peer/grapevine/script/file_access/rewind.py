@@ -29,6 +29,7 @@ from grapevine.script.file_access.journal import FileJournal, copy_entry, is_fol
 from grapevine.script.file_access.listing_order import Entries, PlacedEntry
 from grapevine.script.file_access.redirection import CHECKPOINTS, is_path, place_of, reopen
 from grapevine.script.patching import Method
+from grapevine.script.user_code import is_user_file
 from grapevine.system.mirror import in_mirror, is_private, original
 from grapevine.system.own_process import print_notice
 
@@ -188,7 +189,7 @@ class FileRewind:
         loaded = old(self._visible(path), *args, **options)
         name = os.fsdecode(path)
         limit = MAX_PATHS if name.endswith(CHECKPOINTS) else MAX_OTHER_INPUTS
-        if not self._progress().calls and len(self._inputs) < limit and "site-packages" not in name:
+        if not self._progress().calls and len(self._inputs) < limit and is_user_file(name):
             for each in {os.path.abspath(name), str(place_of(name)), os.path.realpath(name)}:
                 read = original(Path(each))
                 self._inputs.update((read, *read.parents))

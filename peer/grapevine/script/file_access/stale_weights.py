@@ -18,6 +18,7 @@ from tempfile import mkdtemp
 from typing import Any, Final
 from zlib import crc32
 
+from grapevine.channel.events import FilesNotWritten, emit
 from grapevine.script.file_access.earlier_files import EarlierFiles
 from grapevine.script.file_access.functions import (
     INNER_LOAD,
@@ -42,8 +43,6 @@ from grapevine.script.patching import Method
 from grapevine.system.mirror import PREFIX, original
 from grapevine.system.own_process import print_notice
 
-#: The final message names at most this many files.
-MAX_NAMED: Final = 5
 #: Some file systems round the times of files to this many seconds.
 CLOCK_SECONDS: Final = 2.0
 _delete = os.unlink
@@ -165,17 +164,10 @@ class StaleWeightGuard(OwnFiles):
                     self._own(path)
 
     def _report(self) -> None:
-        for state, exists in (("absent", False), ("still the older file", True)):
+        for exists in (False, True):
             names = [os.path.relpath(path, self._start_folder) for path in self._written if path.exists() == exists]
-            if exists or len(names) <= MAX_NAMED:
-                # An outdated file looks like a result, so all of them are named. `--hosts` replaces the named ones, and cuts long lines.
-                lists = [", ".join(names[i : i + MAX_NAMED]) for i in range(0, len(names), MAX_NAMED)]
-            else:
-                lists = [f"{', '.join(names[-MAX_NAMED:])} and {len(names) - MAX_NAMED} more"]
-            for files in lists:
-                print_notice(
-                    f"not written, because this peer was fast-forwarding, and so {state}: {files}; copy these files from another peer"
-                )
+            if names:
+                emit(FilesNotWritten(names, are_outdated=exists))
 
     def _withholds(self) -> bool:
         return self._is_wrong() and self._has_fallen_behind

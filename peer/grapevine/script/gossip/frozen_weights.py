@@ -10,18 +10,21 @@ import math
 import weakref
 import zlib
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
-from torch.utils.hooks import RemovableHandle
 
 from grapevine.channel.gossip import FrozenWeight, FrozenWeightsFile
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.devices.transfers import overwrite
+from grapevine.script.global_hooks import (
+    NEW_PARAMETER,
+    hooked,
+)
 from grapevine.script.state.constants import checksum, has_checksum
 from grapevine.script.state.model_buffers import models_of
 from grapevine.script.state.scope import join_scope, select
@@ -64,12 +67,10 @@ class FrozenWeights:
         self._has_warned = False
         daemon.on_frozen = self._serve
 
-    def active(self) -> RemovableHandle:
+    def active(self) -> AbstractContextManager[object]:
         """Record the order in which the script makes its modules. Only this distinguishes two models with the same layers."""
         numbers = itertools.count()
-        return register_module_parameter_registration_hook(
-            lambda module, *_: self._made.update({next(numbers): module})
-        )
+        return hooked(NEW_PARAMETER, lambda module, *_: self._made.update({next(numbers): module}))
 
     def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[FrozenWeight, ...], int]:
         """Return (the weights that may be sent, the checksum of the private buffers), excluding the vector's tensors `mixed`."""

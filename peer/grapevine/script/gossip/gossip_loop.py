@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.balancing.shards import WHOLE
+from grapevine.channel.events import EndedInsideLoop, Event, emit
 from grapevine.channel.gossip import LATER_PHASE, MixedModel
 from grapevine.channel.shared_memory import remove_file
 from grapevine.script import stop_signals
@@ -47,10 +48,6 @@ UNTRAINED: Final = (
 )
 OTHER_MODEL: Final = (
     "gossip can't average new tensors that are not an nn.Parameter, or weights whose shapes change inside the loop"
-)
-UNNOTICED: Final = (
-    "the script ended inside its training loop, or a debugger hid the end of the loop, so it kept this peer's local "
-    "model instead of the averaged model"
 )
 
 
@@ -197,7 +194,9 @@ class GossipLoop(Engine):
         if is_complete and self._script is not None:
             self._finish(self._script)
         # At the very end, so that no output of the script hides them.
-        if self._phases.difference:
+        if isinstance(self._phases.difference, Event):
+            emit(self._phases.difference)
+        elif self._phases.difference:
             print_warning(self._phases.difference)
         if self._sites:
             self._sites.close()
@@ -214,7 +213,7 @@ class GossipLoop(Engine):
         if not self._daemon.is_open:
             return
         if (is_late or not script.has_mean) and self._daemon.num_others:
-            self._phases.difference = UNNOTICED
+            self._phases.difference = EndedInsideLoop()
         if script.is_current and not self._times.pace.num_steps:
             print_warning(UNTRAINED)
         if script.has_mean:

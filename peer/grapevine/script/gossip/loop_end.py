@@ -19,10 +19,13 @@ from typing import Any, Final
 
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from grapevine.script.loader.passes import OWN_FOLDER
-from grapevine.script.patching import Method, outside_compiler, patched
+from grapevine.script.global_hooks import (
+    BEFORE_STEP,
+    hooked,
+)
+from grapevine.script.patching import Method, patched
+from grapevine.script.user_code import OWN_FOLDER
 from grapevine.system.torch_internals import LoaderIterator
 
 #: Instructions that never fall through to the next one.
@@ -85,7 +88,7 @@ class LoopEnd:
         with (
             patched(nn.Module, "__call__", self._untraced),
             patched(LoaderIterator, "__next__", self._untraced),
-            register_optimizer_step_pre_hook(outside_compiler(self._pause)),
+            hooked(BEFORE_STEP, self._pause),
         ):
             try:
                 yield

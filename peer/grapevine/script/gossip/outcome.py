@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from grapevine.channel.events import RunIncomplete, emit
 from grapevine.channel.gossip import LATER_PHASE, MeanReport
 from grapevine.channel.reached import ENDED_WITHOUT
 from grapevine.members.absence import CAUSES
@@ -14,7 +15,6 @@ from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.participant import Participant
 from grapevine.system.deferred_exit import set_exit_code
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.own_process import print_notice
 
 PREMATURE: Final = (
     "training did not resume: the script ended after {} steps, but the run is at step {}. The model does not improve "
@@ -77,7 +77,7 @@ class Outcome:
     def end_block(self, averaged: MeanReport) -> None:
         """Report missing sites at the end of `grapevine.join`. An exception would skip the code that saves the model."""
         if notice := self.missing_sites(averaged):
-            print_notice(notice)
+            emit(RunIncomplete(notice))
             set_exit_code(ExitCode.INCOMPLETE)
 
     def sentences(self, script: Participant, *, is_common: bool) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Final
 
 from torch import Tensor, nn
 
+from grapevine.channel.events import Event
 from grapevine.channel.gossip import LoopEnded, MeanReport, PhaseModel
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
@@ -67,7 +68,8 @@ class Phases:
     """
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest) -> None:
-        self.number, self.difference, self.planned = 0, "", 0
+        self.number, self.planned = 0, 0
+        self.difference: Event | str = ""
         self.frozen = FrozenWeights(daemon, has_own_data=request.has_own_data)
         self._daemon, self._request = daemon, request
         self.missing: list[str] = []  # messages about the sites that were missing in earlier phases

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dis
-import os
 import sys
 import traceback
 import weakref
@@ -12,8 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from inspect import CO_GENERATOR
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 from zlib import crc32
 
 from torch import nn
@@ -26,9 +24,7 @@ from grapevine.script.loader.random_order import (
     rotate,
 )
 from grapevine.script.loader.streams import StreamBatch
-
-#: The folder of Grapevine's code.
-OWN_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
+from grapevine.script.user_code import OWN_FOLDER, is_user_code
 
 
 @dataclass
@@ -232,7 +228,7 @@ def is_in_for_statement() -> bool:
 def place_in_script() -> int:
     """Return a number that identifies the current call stack in the user's code."""
     calls = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None))
-    return hash(tuple(call for call in calls if "-packages" not in call[0] and not call[0].startswith(OWN_FOLDER)))
+    return hash(tuple(call for call in calls if is_user_code(call[0])))
 
 
 def attach(current: Pass, iterator: Any) -> None:

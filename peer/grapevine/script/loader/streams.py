@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from grapevine.balancing.shards import ShardRange
 from grapevine.script.loader.placeholders import placeholder_batches
 from grapevine.script.loader.random_order import CommonRandom
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, patched, unpatched
 from grapevine.system.torch_internals import StreamFetcher
 
 #: Keeps the patches of a worker process until it ends.
@@ -130,7 +130,7 @@ class _PreparedWorker:
         self.original = original
 
     def __call__(self, worker: int) -> None:
-        if StreamFetcher.fetch.__module__ != __name__:  # a forked process has the patches already
+        if StreamFetcher.fetch is unpatched(StreamFetcher, "fetch"):  # a forked process has the patches already
             _patches.enter_context(divided_streams())
             _patches.enter_context(placeholder_batches())
         if self.original is not None:

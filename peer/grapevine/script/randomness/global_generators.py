@@ -13,7 +13,7 @@ import numpy
 import torch
 from numpy.random.mtrand import get_bit_generator
 
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, patched, unpatched
 from grapevine.system.torch_internals import FIRST_TWISTER_WORD, outside_transforms
 
 #: The number of 32-bit words in the state of a Mersenne Twister.
@@ -51,7 +51,7 @@ class ModuleGenerator:
     """
 
     def __init__(self, module: Any, getter: str, setter: str) -> None:
-        self.seed, self.get_state, self.set_state = module.seed, getattr(module, getter), getattr(module, setter)
+        self.seed, self.get_state, self.set_state = (unpatched(module, name) for name in ("seed", getter, setter))
         self.is_seeded = False
         self._module, self._setter, self._before_seed = module, setter, comparable(None)
 

@@ -17,9 +17,14 @@ from weakref import WeakSet
 import numpy
 import torch
 from torch import Tensor
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 
-from grapevine.script.patching import Method, outside_compiler, patched
+from grapevine.script.global_hooks import (
+    AFTER_STEP,
+    BEFORE_STEP,
+    hooked,
+)
+from grapevine.script.patching import Method, patched
 from grapevine.script.randomness.global_generators import GlobalGenerators, comparable
 from grapevine.script.state.heap import all_referents
 from grapevine.script.state.optimizer_state import parameters_of
@@ -52,8 +57,8 @@ class NoiseWarning:
         with (
             patched(torch.autograd, "backward", self._watching),
             patched(torch.autograd, "grad", self._watching),
-            register_optimizer_step_pre_hook(outside_compiler(self._before_step)),
-            register_optimizer_step_post_hook(outside_compiler(self._after_step)),
+            hooked(BEFORE_STEP, self._before_step),
+            hooked(AFTER_STEP, self._after_step),
         ):
             yield
 

@@ -23,11 +23,15 @@ from typing import Any, Final
 import numpy
 import torch
 from torch import nn
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.patching import Method, outside_compiler, patched
+from grapevine.script.global_hooks import (
+    BEFORE_STEP,
+    hooked,
+)
+from grapevine.script.patching import Method, patched
 from grapevine.script.randomness.global_generators import FRESH, REPEATABLE, GlobalGenerators, fill, words_of
 from grapevine.script.randomness.noise_warning import NoiseWarning
 from grapevine.security.site_seed import lacks_seeds, seed_file
@@ -96,7 +100,7 @@ class SiteRandom:
                 (numpy.random, "default_rng", self._for_numpy),
             ):
                 stack.enter_context(patched(owner, name, replace))
-            stack.enter_context(register_optimizer_step_pre_hook(outside_compiler(self._before_step)))
+            stack.enter_context(hooked(BEFORE_STEP, self._before_step))
             yield
 
     def _calling(self, hook: Callable[[], None]) -> Callable[[Method], Method]:

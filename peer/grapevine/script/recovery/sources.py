@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from grapevine.checkpoints.script_checkpoints import digest_of
+from grapevine.script.user_code import is_user_file
 
 #: A script argument with one of these suffixes names a configuration file. JSON is omitted, because it is just as often an output.
 CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
@@ -46,10 +47,8 @@ class SourceDigests:
         self.digests = {name: digest for name, digest in configurations.items() if digest} | self.digests
         script = self._working_directory / (_file_of(sys.modules["__main__"]) or "__main__")
         own = self._working_directory, script.parent
-        installed = [Path(__file__).parents[3], Path(os.__file__).parent]
         for path in (_beside(script, self._working_directory / name) for name in module_files - self._seen):
-            is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
-            if not is_own or {"site-packages", "dist-packages"} & {*path.parts}:
+            if not (any(map(path.is_relative_to, own)) and is_user_file(str(path))):
                 continue
             if digest := digest_of(path):
                 self.digests.setdefault(os.path.relpath(path, self._working_directory), digest)

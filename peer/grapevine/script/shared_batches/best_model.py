@@ -14,23 +14,18 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
+from grapevine.channel.events import FilesWithWrongWeights, emit
 from grapevine.script.devices.transfers import overwrite
 from grapevine.script.file_access.earlier_files import EarlierFiles
 from grapevine.script.file_access.functions import DELETE, SAVE_ARGUMENTS, by_position, is_binary, replaced
 from grapevine.script.file_access.kept_files import KeptFiles
 from grapevine.script.file_access.redirection import absolute_path
-from grapevine.script.file_access.stale_weights import MAX_NAMED
 from grapevine.script.patching import Method
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.variables import reachable_tensors
-from grapevine.system.own_process import print_warning
 
 #: A score can be an element of a tensor with this many metrics.
 MAX_SCORES: Final = 16
-OTHER_WEIGHTS: Final = (
-    "these files belong to skipped steps, but come from the weights of other steps: {}. Copy them from a peer that "
-    "ran those steps"
-)
 
 
 def scores_and_copies(optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
@@ -93,8 +88,7 @@ class ModelFiles(KeptFiles):
             if self._earlier.call_of(path := absolute_path(name)) in steps and not self._repair(path):
                 wrong.append(name)
         if wrong:
-            more = f" and {len(wrong) - MAX_NAMED} more" if len(wrong) > MAX_NAMED else ""
-            print_warning(OTHER_WEIGHTS.format(", ".join(wrong[-MAX_NAMED:]) + more))
+            emit(FilesWithWrongWeights(wrong))
 
     def _repair(self, path: Path) -> bool:
         if self._keeps(path):

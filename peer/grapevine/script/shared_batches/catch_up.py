@@ -14,6 +14,7 @@ from typing import Any, Final
 import torch
 from torch.optim import Optimizer
 
+from grapevine.channel.events import DifferentRun
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.batches import Batches
 from grapevine.script.shared_batches.best_model import ModelFiles, restore_variables, scores_and_copies
@@ -37,9 +38,6 @@ NO_METRICS: Final = (
     "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
     "numeric variables of your own code are restored from the run; a framework's variables are restored only if their names "
     "contain best, patience, bad or wait"
-)
-OTHER_TRAINING: Final = (
-    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
 )
 ENDED_EARLY: Final = "training did not resume: the script ended after {} steps, while fast-forwarding to step {}. {}"
 CHECK_EPOCHS: Final = "Check that it has the same number of epochs as the run"
@@ -154,7 +152,7 @@ class CatchUp:
         )
         if is_checkpoint and not has_same_start:
             reason = "starts from different weights, perhaps from its own checkpoint"
-            raise ClusterError(OTHER_TRAINING.format(reason), ExitCode.CONFIG)
+            raise DifferentRun(reason).as_error(ClusterError, ExitCode.CONFIG)
         can_skip = has_same_start and (is_checkpoint or not self._no_skip_notice)
         self.is_aligned = not is_final and (can_skip or state["steps"] == num_sums)
         self._state, self._target, self._is_checkpoint = state, state["steps"] if self.is_aligned else 0, is_checkpoint
@@ -207,16 +205,18 @@ class CatchUp:
             self._gradients.restore(state["groups"])
         except StateError as error:
             if self._is_checkpoint:
-                raise ClusterError(
-                    OTHER_TRAINING.format("has a different model or optimizer"), ExitCode.CONFIG
+                raise DifferentRun("has a different model or optimizer").as_error(
+                    ClusterError, ExitCode.CONFIG
                 ) from None
             raise ClusterError(str(error)) from None
         batches.end_skip(has_arrived=has_arrived)
         if not self._is_checkpoint:
             return
         if batches.position()["digest"] != state["data"]["digest"] and not self.accepts_changes:
-            sentence = OTHER_TRAINING.format(f"reads different samples in step {self._target}")
-            raise ClusterError(f"{sentence}. To continue with this order, add --resume-changed", ExitCode.CONFIG)
+            advice = "To continue with this order, add --resume-changed"
+            raise DifferentRun(f"reads different samples in step {self._target}", advice).as_error(
+                ClusterError, ExitCode.CONFIG
+            )
         own_seed, generators = state["random"]
         if own_seed == batches.own_seed:  # the other peers need different noise
             restore_random(generators, self._gradients.accelerators())

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.script.state.read_keys import module_of
+from grapevine.script.user_code import origin_of
 
 #: The search follows this many references, as in `trainer.callback_handler.callbacks[0]`.
 MAX_DEPTH: Final = 3
@@ -30,7 +31,7 @@ def framework_frames() -> Iterator[FrameType]:
     """Yield the running methods of installed packages other than torch and Grapevine, the innermost first."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        is_method = frame.f_code.co_varnames[:1] == ("self",) and "-packages" in frame.f_code.co_filename
+        is_method = frame.f_code.co_varnames[:1] == ("self",) and origin_of(frame.f_code.co_filename) == "package"
         if is_method and not module_of(frame).startswith(("torch.", "grapevine.")):
             yield frame
         frame = frame.f_back

@@ -21,7 +21,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.script.shared_batches.framework_scores import framework_frames, framework_scores
-from grapevine.script.state.read_keys import COMPREHENSIONS, is_user_file
+from grapevine.script.state.read_keys import COMPREHENSIONS
+from grapevine.script.user_code import is_user_file
 
 #: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
 MAX_ITEMS: Final = 64

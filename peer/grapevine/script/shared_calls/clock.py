@@ -14,9 +14,8 @@ import timeit
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial, update_wrapper
+from functools import partial
 from hashlib import blake2b
-from pkgutil import resolve_name
 from types import FrameType
 from typing import Final
 
@@ -28,7 +27,8 @@ from grapevine.script.patching import patched
 from grapevine.script.shared_calls.clock_sites import decides
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.tensors.packing import FEW
-from grapevine.script.state.read_keys import is_user_file, read_key
+from grapevine.script.state.read_keys import read_key
+from grapevine.script.user_code import is_user_file
 
 CLOCKS: Final = ("time", "monotonic", "perf_counter")
 #: The first key for readings before the training starts. These readings are kept for the entire run.
@@ -124,13 +124,11 @@ class CommonClock:
 
 
 class _PatchedClock:
-    """Replaces a clock function of the `time` module. Like a built-in, it can be pickled and is not bound as a method."""
+    """Replaces a clock function of the `time` module."""
 
     def __init__(self, local: Callable[[], float], clock: CommonClock) -> None:
-        update_wrapper(self, local)
         self._local = local
         self._clock = clock
-        self._name = local.__name__
         self._origin = _rounded(clock.local_offset + _monotonic() - local())
         self._decides: dict[tuple[str, int], bool] = {}
         self._libraries = set[str]()  # library files, which always get the local clock
@@ -155,9 +153,6 @@ class _PatchedClock:
             if not (is_common or is_user_file(path)):
                 self._libraries.add(path)
         return self._clock.read(caller) - self._origin if is_common else self._local()
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return resolve_name, (f"time.{self._name}",)
 
 
 def _rounded(seconds: float) -> float:

@@ -18,7 +18,8 @@ from functools import lru_cache
 from types import FrameType, FunctionType, ModuleType
 from typing import Final
 
-from grapevine.script.state.read_keys import is_user_file, module_of
+from grapevine.script.state.read_keys import module_of
+from grapevine.script.user_code import is_user_file
 
 #: These modules implement `max_time` and a `val_check_interval` that is a duration.
 LIGHTNING: Final = re.compile(

@@ -26,6 +26,7 @@ from typing import Final, Literal
 import torch
 from torch import Tensor
 
+from grapevine.channel.events import ClusterLeft, WeightsLost, emit
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
@@ -65,7 +66,6 @@ from grapevine.system.torch_internals import backward_pass_id
 OUT_OF_MEMORY_WAIT_SECONDS: Final = 30.0
 #: The interval at which the fingerprints of replicated forward passes are compared between peers.
 COMPARISON_SECONDS: Final = 1.0
-NO_WEIGHTS: Final = "this peer was fast-forwarding, and no peer with the current weights is left; restart the training"
 
 
 class PeerNotNeeded(SystemExit):
@@ -252,7 +252,7 @@ class Communicator:
                 while link.view.state and not self._has_received(position):
                     self.ask("entry", position)
             if not self.is_up_to_date and not self._has_received(position):
-                raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
+                raise WeightsLost().as_error(ClusterError, ExitCode.LOST)
         return link.entry(position)
 
     def lookup_reads(self) -> LogEntry | None:
@@ -557,16 +557,16 @@ class Communicator:
             ClusterError: If the script can't continue alone with a correct result.
         """
         continues_alone = has_own_state and self.is_up_to_date
-        message = f"peer {self.slot} {why}. It has left the cluster{' and trains alone' if continues_alone else ''}"
+        left = ClusterLeft(self.slot, why, continues_alone)
         self.profiler.set_problem(f"{why}. It has left the cluster", differs=differs)
         last = self.status._replace(position=self.position, is_up_to_date=False, totals=self.profiler.report()[1])
-        self.link.ask(last, Notice(message))
+        self.link.ask(last, Notice(str(left)))
         self.link.close()
         self.profiler.handle_reply(self.link.view)
         self.on_reply()
         if not continues_alone:
-            raise ClusterError(message, ExitCode.REFUSED)
-        print_notice(message)
+            raise left.as_error(ClusterError, ExitCode.REFUSED)
+        emit(left)
 
     def announce(self, message: str) -> None:
         """Print a message on all peers."""
@@ -576,5 +576,5 @@ class Communicator:
     def _on_daemon_lost(self) -> None:
         """Continue alone after the connection to the daemon is lost. Raises ClusterError during a fast-forward."""
         if not self.is_up_to_date:
-            raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
+            raise WeightsLost().as_error(ClusterError, ExitCode.LOST)
         print_notice("the connection to the Grapevine daemon was lost; the script continues without the cluster")

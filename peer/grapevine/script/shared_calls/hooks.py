@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -17,13 +16,21 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parameter import is_lazy
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 from torch.utils.data import DataLoader
 
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import fetch
+from grapevine.script.global_hooks import (
+    AFTER_STEP,
+    BEFORE_COMPILING,
+    BEFORE_STEP,
+    IN_FORKED_CHILD,
+    attach_to_compiler,
+    hooked,
+)
 from grapevine.script.group_of_one import refuse_other_parallelism
-from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
+from grapevine.script.patching import Method, patched, replaced_code
 from grapevine.script.shared_calls.calls.dispatch import ShardableCall, run_forward
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
 from grapevine.script.shared_calls.calls.logged import log
@@ -55,7 +62,7 @@ from grapevine.script.state.scope import JoinScope, join_scope
 from grapevine.system.torch_internals import (
     ORIGINAL_MODULE,
     UNSCALE_GRADIENTS,
-    loaded_compiler,
+    load_compiler,
     tree_leaves,
     tree_map_only,
 )
@@ -147,9 +154,9 @@ class TorchHooks:
     @contextmanager
     def active(self) -> Iterator[None]:
         """Install the hooks for the duration of a `with` block."""
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._stop)
         with self._patches as patches:
+            patches.enter_context(hooked(IN_FORKED_CHILD, self._stop))
+            patches.enter_context(hooked(BEFORE_COMPILING, self._before_compiling))
             patches.enter_context(patched(nn.Module, "__call__", self._wrap_module_call))
             patches.enter_context(patched(torch.autograd, "backward", self._wrap_backward))
             patches.enter_context(patched(GradScaler, "scale", self._wrap_scale))
@@ -158,8 +165,8 @@ class TorchHooks:
             patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._wrap_with_logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._wrap_loader_init))
             patches.enter_context(seen_reads(self.current_reads))
-            patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
-            patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
+            patches.enter_context(hooked(BEFORE_STEP, self._before_step))
+            patches.enter_context(hooked(AFTER_STEP, self._after_step))
             patches.callback(self._stop)
             patches.callback(self._forget_step_without_backward)
             patches.callback(self._group.close)
@@ -531,16 +538,11 @@ class TorchHooks:
                 log(communicator, communicator.next_position(), "loss", self._loss, is_training=True)
 
     def _watch_compiler(self) -> None:
-        """Register a callback with `torch.compile`, and keep it from tracing lazy outputs.
+        """Notice compilations, and keep `torch.compile` from tracing lazy outputs."""
+        if attach_to_compiler():
+            load_compiler().untraced_classes().add(LazyResult)
 
-        This runs for every forward pass, because the compiler is imported late and `torch.compiler.reset` removes its callbacks.
-        """
-        compiler = loaded_compiler()
-        if compiler is not None and self._before_compiling not in compiler.start_callbacks():
-            compiler.on_start(self._before_compiling)
-            compiler.untraced_classes().add(LazyResult)
-
-    def _before_compiling(self, *_: object) -> None:
+    def _before_compiling(self) -> None:
         """All-reduce eagerly from now on, because compiled script code, such as an optimizer step, can read `.grad` unnoticed."""
         if self.is_active and self._parts is not None and self._parts.communicator.is_in_script_code():
             pending = self._parts.gradients
@@ -611,7 +613,6 @@ class TorchHooks:
                 self._patches.enter_context(patched(trainer, "get_batch_samples", self._wrap_get_batch_samples))
             make(loader, *args, **options)
 
-        hooked_init.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
         return hooked_init
 
     def _wrap_get_batch_samples(self, read: Method) -> Method:

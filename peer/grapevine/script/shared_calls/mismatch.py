@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
+from grapevine.channel.events import DifferentRun
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import (
     START,
@@ -43,9 +44,6 @@ MISMATCH_CAUSES: Final = {
     "labels": "a different loss or different labels; use the same script, options and data on all peers",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
-DIFFERENT_RUN: Final = (
-    "the checkpoint belongs to a different run: this script {}; undo the change, or choose another folder"
-)
 CHECKPOINT_MISMATCHES: Final = {
     "settings": "has different optimizer options, such as the learning rate",
     "weights": "starts with different weights, perhaps from a checkpoint of its own",
@@ -58,7 +56,7 @@ def verify_checkpoint(entry: LogEntry, fingerprint: Fingerprint, name: str) -> N
     cause = "inputs" if entry.name != name else fingerprint.difference(entry.fingerprint or fingerprint)
     if cause:
         advice = "If the script resumed from its own checkpoint, a new folder for --checkpoint continues from there"
-        raise ClusterError(f"{DIFFERENT_RUN.format(CHECKPOINT_MISMATCHES[cause])}. {advice}", ExitCode.REFUSED)
+        raise DifferentRun(CHECKPOINT_MISMATCHES[cause], advice).as_error(ClusterError, ExitCode.REFUSED)
 
 
 class MismatchDecision(NamedTuple):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -13,10 +12,10 @@ import numpy
 import torch
 from torch import Tensor
 
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, calling_frame, patched
 from grapevine.script.state.read_keys import OPTIMIZER, module_of
 from grapevine.script.state.scope import join_scope
-from grapevine.system.torch_internals import LoaderIterator, script_operators
+from grapevine.system.torch_internals import LoaderIterator
 
 METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
 #: These are methods, and also functions of torch.
@@ -43,7 +42,7 @@ def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
                 return getattr(torch.ops.aten, name)(*args, **options)
             if torch.compiler.is_compiling() or is_busy:
                 return method(*args, **options)
-            if module_of(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
+            if module_of(caller := calling_frame()) == OPTIMIZER or (reads := current()) is None:
                 return method(*args, **options)
             if (scope := join_scope()) is not None and args and scope.is_unrelated_weight(args[0]):
                 return method(*args, **options)
@@ -76,9 +75,6 @@ def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
         patches.enter_context(patched(LoaderIterator, "__next__", unseen))
         for name in (*METHODS, *FUNCTIONS):
             patches.enter_context(patched(Tensor, name, partial(replace, name)))
-        operators = script_operators()
         for name in FUNCTIONS:
             patches.enter_context(patched(torch, name, partial(replace, name)))
-            operators[number := id(getattr(torch, name))] = f"aten::{name}"
-            patches.callback(operators.pop, number)
         yield

@@ -9,13 +9,14 @@ A key is a checksum of the statement's text and of the names of the calling func
 from __future__ import annotations
 
 import linecache
-import os
 import tokenize
 from contextlib import suppress
 from functools import lru_cache
 from types import FrameType
 from typing import Final, Literal
 from zlib import crc32
+
+from grapevine.script.user_code import origin_of
 
 OPTIMIZER: Final = "torch.optim.optimizer"
 #: Reads in these modules do not affect the script's control flow.
@@ -24,18 +25,10 @@ IGNORED: Final = ("grapevine.", OPTIMIZER, "torch._", "safetensors")
 NUM_CALLERS: Final = 8
 #: The names of the frames that only Python 3.11 has.
 COMPREHENSIONS: Final = frozenset(("<listcomp>", "<setcomp>", "<dictcomp>"))
-_STANDARD_LIBRARY: Final = ("<frozen ", os.path.dirname(tokenize.__file__) + os.sep)
-_OWN_FOLDER: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 
 
 def module_of(frame: FrameType) -> str:
     return frame.f_globals.get("__name__") or ""
-
-
-@lru_cache(maxsize=4096)
-def is_user_file(path: str) -> bool:
-    """Return whether a source file belongs to the user, and not to Python, an installed package or Grapevine."""
-    return not path.startswith(("<", _OWN_FOLDER, *_STANDARD_LIBRARY)) and "-packages" not in path
 
 
 def read_key(method: str, caller: FrameType) -> str | None:
@@ -68,7 +61,7 @@ def _origin(module: str, path: str) -> Literal["loader", "framework", "python", 
         return "loader"
     if module.startswith(("grapevine.", "torch.")):
         return "framework"
-    return "python" if path.startswith(_STANDARD_LIBRARY) and "-packages" not in path else "script"
+    return "python" if origin_of(path) == "python" else "script"
 
 
 @lru_cache(maxsize=4096)

@@ -12,13 +12,17 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from grapevine.script.devices.transfers import overwrite
-from grapevine.script.patching import Method, outside_compiler, patched
+from grapevine.script.global_hooks import (
+    BEFORE_STEP,
+    NEW_PARAMETER,
+    hooked,
+)
+from grapevine.script.patching import Method, patched
 from grapevine.script.state.constants import checksum, has_checksum
 from grapevine.script.state.heap import all_modules, instances_of, outermost_modules
 from grapevine.script.state.optimizer_state import parameters_of
@@ -98,8 +102,8 @@ class JoinScope:
         self.record_tensors()
         try:
             with (
-                register_optimizer_step_pre_hook(outside_compiler(self._before_step)),
-                register_module_parameter_registration_hook(self._see_module),
+                hooked(BEFORE_STEP, self._before_step),
+                hooked(NEW_PARAMETER, self._see_module),
                 patched(nn.Module, "__setstate__", self._seeing_copy),
             ):
                 yield

@@ -21,12 +21,16 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import LBFGS, Optimizer, SparseAdam
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution, Reducer
 from grapevine.script.devices.timing import CopyTime
-from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
+from grapevine.script.global_hooks import (
+    AFTER_STEP,
+    BEFORE_STEP,
+    hooked,
+)
+from grapevine.script.patching import Method, before_clipping, patched
 from grapevine.script.state.model_buffers import ModelBuffers
 from grapevine.script.state.optimizer_state import read_optimizer, restore_optimizer
 from grapevine.script.state.step_settings import StepSettings
@@ -200,8 +204,8 @@ class Gradients:
         """All-reduce the gradients of all optimizers that are created in this `with` block, or that were registered before."""
         with ExitStack() as hooks:
             hooks.callback(self._remove_hooks)
-            hooks.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
-            hooks.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
+            hooks.enter_context(hooked(BEFORE_STEP, self._before_step))
+            hooks.enter_context(hooked(AFTER_STEP, self._after_step))
             hooks.enter_context(patched(Optimizer, "__init__", self._registering))
             hooks.enter_context(patched(GradScaler, "__init__", self._registering_scaler))
             hooks.enter_context(patched(GradScaler, "unscale_", self._summing_scaled))

@@ -7,7 +7,6 @@ check restores such a counter, and verifies that the outputs don't depend on it.
 
 from __future__ import annotations
 
-import os
 import random
 import sys
 from collections import deque
@@ -16,18 +15,17 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse
-from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, cast
 
 import numpy
-import torch
 from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.checks.containers import ContainerSnapshot, is_renewed, is_same
 from grapevine.script.shared_calls.checks.contents import KINDS, ContentSnapshot
 from grapevine.script.shared_calls.tensors.trees import PLAIN
+from grapevine.script.user_code import is_user_code
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
 
@@ -35,11 +33,6 @@ from grapevine.system.torch_internals import hooks_of, own_buffers, own_children
 MAX_DEPTH: Final = 3
 MAX_ITEMS: Final = 2000
 MAX_CLASSES: Final = 1024
-LIBRARIES: Final = (
-    os.path.dirname(os.__file__),
-    os.path.dirname(torch.__path__[0]),
-    f"{Path(__file__).parents[3]}{os.sep}",
-)
 #: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
 SCRATCH: Final = "bitsandbytes."
 CANNOT_UNDO: Final = (
@@ -156,13 +149,13 @@ class StateWatcher:
 
     def _add_variables(self, function: FunctionType, depth: int) -> None:
         """Watch the global and closure variables that a function of the script uses, including those of the functions that it calls."""
-        if function in self._functions or depth > MAX_DEPTH or not _is_script_file(function.__code__.co_filename):
+        if function in self._functions or depth > MAX_DEPTH or not is_user_code(function.__code__.co_filename):
             return
         self._functions.add(function)
         names = _names(function.__code__)
         spaces = [function.__globals__]
         modules = (each for each in map(function.__globals__.get, names) if type(each) is ModuleType)
-        spaces += [vars(each) for each in modules if _is_script_file(vars(each).get("__file__") or LIBRARIES[0])]
+        spaces += [vars(each) for each in modules if (file := vars(each).get("__file__")) and is_user_code(file)]
         places: list[tuple[Any, str]] = [(space, name) for space in spaces for name in names if name in space]
         for place, name in (*places, *zip(function.__closure__ or (), function.__code__.co_freevars, strict=True)):
             value = _read(place, name)
@@ -246,11 +239,6 @@ def _read(place: dict[str, Any] | CellType, name: str) -> Any:
     return _MISSING
 
 
-def _is_script_file(path: str) -> bool:
-    """Return whether a source file belongs to the script rather than to a library."""
-    return not path.startswith(LIBRARIES) and "site-packages" not in path
-
-
 @lru_cache(MAX_CLASSES)
 def _is_skipped(cls: type) -> bool:
     return issubclass(cls, (*PLAIN, nn.Module)) or str(cls.__module__).startswith(SCRATCH)
@@ -260,7 +248,7 @@ def _is_skipped(cls: type) -> bool:
 def _script_classes(cls: type) -> tuple[type, ...]:
     """Return those of a class and its bases that the script defines."""
     files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in cls.__mro__)
-    return tuple(each for each, file in zip(cls.__mro__, files, strict=True) if file and _is_script_file(file))
+    return tuple(each for each, file in zip(cls.__mro__, files, strict=True) if file and is_user_code(file))
 
 
 @cache

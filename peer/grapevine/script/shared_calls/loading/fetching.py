@@ -9,11 +9,12 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.loading.dataset_state import STREAM, DatasetState
 from grapevine.script.shared_calls.loading.host_batches import BatchDestination, publish
 from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, BatchOutline, UnsupportedValue
@@ -58,6 +59,10 @@ class BatchRequest(NamedTuple):
         return _receive_request, tuple(self)
 
 
+#: Keeps the patches of a worker until it ends.
+_worker_patches = ExitStack()
+
+
 def _receive_request(*fields: Any) -> BatchRequest:
     """Unpickle a request, and patch the worker's fetchers. This works with every start method and needs no `worker_init_fn`."""
     for fetcher_class in (MapFetcher, StreamFetcher):
@@ -68,12 +73,14 @@ def _receive_request(*fields: Any) -> BatchRequest:
 @cache
 def _accept_requests(fetcher_class: Any) -> None:
     """Patch a fetcher class, once, so that it accepts a `BatchRequest` in place of indices."""
-    original = fetcher_class.fetch
 
-    def fetch(fetcher: Any, indices: Any) -> Any:
-        return load(fetcher, indices) if isinstance(indices, BatchRequest) else original(fetcher, indices)
+    def accepting(original: Method) -> Method:
+        def fetch(fetcher: Any, indices: Any) -> Any:
+            return load(fetcher, indices) if isinstance(indices, BatchRequest) else original(fetcher, indices)
 
-    fetcher_class.fetch = fetch
+        return fetch
+
+    _worker_patches.enter_context(patched(fetcher_class, "fetch", accepting))
 
 
 def state_of(fetcher: Any) -> DatasetState:

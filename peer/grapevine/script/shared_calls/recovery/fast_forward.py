@@ -20,12 +20,13 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from grapevine.channel.events import DifferentRun, EndedWithoutWeights, FastForwarded, emit
 from grapevine.channel.shared_memory import make_file, remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import Position, StateOffer
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.communicator import Communicator
-from grapevine.script.shared_calls.mismatch import CHECKPOINT_MISMATCHES, DIFFERENT_RUN
+from grapevine.script.shared_calls.mismatch import CHECKPOINT_MISMATCHES
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
 from grapevine.script.shared_calls.recovery.reads import TensorReadLog
 from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
@@ -44,10 +45,6 @@ STATE_MISMATCH: Final = "the training state received from another peer does not 
 PREMATURE: Final = (
     "training did not resume: the script ended after {} steps, but its checkpoint has {}. The checkpoint is unchanged; let the "
     "script run more steps or disable its early stopping, and add --resume-changed"
-)
-WITHOUT_WEIGHTS: Final = (
-    "this peer ended before it received the current weights, or it loaded a file that it did not write; take the results from "
-    "a peer that did not fast-forward"
 )
 
 T = TypeVar("T")
@@ -129,7 +126,7 @@ class FastForward:
             return communicator.failure
         if communicator.link.view.can_resume and self._state is not None:
             return ClusterError(PREMATURE.format(communicator.profiler.steps, self._state["steps"]), ExitCode.CONFIG)
-        return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
+        return EndedWithoutWeights().as_error(ClusterError, ExitCode.INCOMPLETE)
 
     def destination(self) -> int | None:
         """Return the number of training forward passes at which the fast-forward ends, or None if no state has arrived yet."""
@@ -185,7 +182,7 @@ class FastForward:
                 self.on_checkpoint(self._state["values"])
             is_checked = self._communicator.link.view.can_resume and not self.accepts_changes
             if is_checked and self._state is not None and self._state["first settings"] not in (None, settings):
-                raise ClusterError(DIFFERENT_RUN.format(CHECKPOINT_MISMATCHES["settings"]), ExitCode.REFUSED)
+                raise DifferentRun(CHECKPOINT_MISMATCHES["settings"]).as_error(ClusterError, ExitCode.REFUSED)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Repair any drift after an optimizer step, and then load or save the state if that is due."""
@@ -328,10 +325,7 @@ class FastForward:
         if communicator.drift.is_copying:
             communicator.drift.is_copying = False
             return
-        source = "its checkpoint" if communicator.link.view.can_resume else "another peer"
-        print_notice(
-            f"this peer fast-forwarded to step {communicator.profiler.steps} and loaded the weights from {source}"
-        )
+        emit(FastForwarded(communicator.profiler.steps, communicator.link.view.can_resume))
 
 
 def _read_state_file(path: Path) -> dict[str, Any] | None:

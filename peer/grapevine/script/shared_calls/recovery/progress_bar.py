@@ -6,7 +6,7 @@ from collections import deque
 from datetime import timedelta
 from typing import Final
 
-from grapevine.system.own_process import print_notice
+from grapevine.channel.events import FastForwarding, emit
 from grapevine.system.status_line import StatusLine, has_terminal
 
 #: The seconds before the first output, between two updates of the bar, and between two notices.
@@ -39,7 +39,7 @@ class ProgressBar:
             self._line = StatusLine()
         if self._line is None:
             self._due_at = now + NOTICE_SECONDS
-            print_notice(f"this peer is fast-forwarding: step {done} of {total}, {self._time_left()}")
+            emit(FastForwarding(done, total, self._time_left()))
         else:
             bar = ("#" * (BAR_WIDTH * done // total)).ljust(BAR_WIDTH, "-")
             self._line.show(f"grapevine: fast-forwarding [{bar}] {done}/{total} steps, {self._time_left()}")

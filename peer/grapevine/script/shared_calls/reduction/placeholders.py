@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import compress, repeat
 from operator import is_not
 from sys import getrefcount
@@ -17,6 +17,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.patching import replaced_value
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD
 from grapevine.system.torch_internals import (
     has_storage,
@@ -67,6 +68,7 @@ class GradientPlaceholders:
         self._unused = _Zeros(torch.zeros(1, device="cpu")).usage()
         self._observer: Callable[[], object] | None = None
         self._is_hidden = self._has_property = False
+        self._property = ExitStack()
 
     def observe(self, observer: Callable[[], object] | None) -> None:
         """Set the function to call before each access to a parameter's gradient. None removes it."""
@@ -178,9 +180,10 @@ class GradientPlaceholders:
         """Install or remove the `Parameter.grad` property, depending on whether it is needed."""
         is_needed = self._observer is not None or (bool(self._deferred) and not self._is_hidden)
         if is_needed and not self._has_property:
-            nn.Parameter.grad = property(self._get, self._set, lambda each: self._set(each, None))  # type: ignore[assignment]
+            grad = property(self._get, self._set, lambda each: self._set(each, None))
+            self._property.enter_context(replaced_value(nn.Parameter, "grad", grad))
         elif self._has_property and not is_needed:
-            del nn.Parameter.grad
+            self._property.close()
         self._has_property = is_needed
 
     def _notify(self) -> None:
