@@ -183,6 +183,15 @@ def test_a_handler_finds_its_caller() -> None:
             assert vars(owner)["equal"]() is sys._getframe()
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler itself
+def test_the_compiler_knows_a_function_during_and_after_its_patch() -> None:
+    import_module("torch._dynamo.trace_rules").get_torch_obj_rule_map.cache_clear()
+    with patched(torch, "tensor", LAST):
+        assert torch.compile(lambda x: x + torch.tensor(1), backend="eager", fullgraph=True)(torch.ones(1)) == 2
+    assert torch.compile(lambda x: x - torch.tensor(1), backend="eager", fullgraph=True)(torch.ones(1)) == 0
+
+
 def trigger_all_hooks() -> bool:
     """Run everything that has a hook. Return whether a hook has ended the forked child."""
     torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from grapevine.script.patch_targets import check_declared
-from grapevine.system.torch_internals import CLIPPING, script_operators
+from grapevine.system.torch_internals import CLIPPING, build_function_tables, script_operators
 
 Method = Callable[..., Any]
 
@@ -143,6 +143,8 @@ class _Patch:
 
     def _install(self) -> None:
         """Put the wrapper in place, and into the tables that know the original by its identity."""
+        if self._owner in (torch, Tensor):
+            build_function_tables()
         undo = self._installation.callback
         for supported in (os.supports_dir_fd, os.supports_effective_ids, os.supports_fd, os.supports_follow_symlinks):
             if self._owner is os and self.original in supported:

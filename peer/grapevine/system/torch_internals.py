@@ -357,6 +357,19 @@ def load_compiler() -> Compiler:
     )
 
 
+def build_function_tables() -> None:
+    """Let torch build its cached tables of functions. Built during a patch, they would lack the originals forever."""
+    paths = ["torch.utils._device:_device_constructors"]
+    if _COMPILER in sys.modules:
+        paths += [
+            f"{_COMPILER}.trace_rules:get_torch_obj_rule_map",
+            f"{_COMPILER}.trace_rules:get_tensor_method",
+            f"{_COMPILER}.variables.torch:TorchInGraphFunctionVariable._get_handlers",
+        ]
+    for path in paths:
+        _find_or(path, lambda: dict)()
+
+
 def loaded_compiler() -> Compiler | None:
     """Return the compiler if this process has imported it, as each optimizer does. Raises UntestedTorch."""
     return load_compiler() if _COMPILER in sys.modules else None
