@@ -8,14 +8,11 @@ from __future__ import annotations
 import sys
 from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import ForkingPickler
-from random import Random
-from subprocess import Popen
 from types import CellType
 from typing import Any, Final, NamedTuple
 
-from torch import Tensor, nn
+from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
-from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
@@ -35,7 +32,8 @@ class Targets(NamedTuple):
     """Some attributes of one owner.
 
     Attributes:
-        owner: A class, "module", or "module:Class". A module is never imported for a patch. `CellType` stands for closure cells.
+        owner: A class, "module", or "module:Class". Names are looked up late, and import nothing.
+            `CellType` stands for closure cells.
         names: The attributes, separated by spaces.
         are_values: Whether they are set with `replaced_value`, instead of being wrapped.
     """
@@ -84,9 +82,14 @@ GROUPS: Final = (
         # Some builds lack torch.distributed.
         Targets("torch.distributed:Reducer", getattr(internals, "START_REDUCER", "")),
         Targets("torch.distributed.rendezvous", getattr(internals, "CREATE_STORE", "")),
-        Targets(nn.Module, "register_forward_pre_hook"),
+        Targets("torch.nn:Module", "register_forward_pre_hook"),
     ),
-    Group(EVERY, "to notice an unsupported device", Targets(nn.Module, "to"), Targets(Optimizer, "add_param_group")),
+    Group(
+        EVERY,
+        "to notice an unsupported device",
+        Targets("torch.nn:Module", "to"),
+        Targets(Optimizer, "add_param_group"),
+    ),
     Group(
         EVERY,
         "the same random numbers on all peers, also in workers",
@@ -133,7 +136,12 @@ GROUPS: Final = (
         Targets(internals.MapFetcher, "fetch"),
         Targets(internals.StreamFetcher, "fetch"),
     ),
-    Group(RUN, "to find a training in a child process", Targets(Popen, "__init__ wait"), Targets("os", "system")),
+    Group(
+        RUN,
+        "to find a training in a child process",
+        Targets("subprocess:Popen", "__init__ wait"),
+        Targets("os", "system"),
+    ),
     Group(
         RUN,
         "[the same input for all processes](#standard-input) of `--local`",
@@ -146,17 +154,19 @@ GROUPS: Final = (
         "to tell a stopped script from a finished one, and to deliver Slurm's warning only once",
         Targets("signal", "signal"),
     ),
-    Group(JOIN, "to notice copies of the model", Targets(nn.Module, "__setstate__")),
+    Group(JOIN, "to notice copies of the model", Targets("torch.nn:Module", "__setstate__")),
     Group(
         f"{DEFAULT}, {GOSSIP}",
         "to shard a forward pass; with gossip, to count its samples and to pause tracing",
-        Targets(nn.Module, "__call__"),
+        Targets("torch.nn:Module", "__call__"),
     ),
-    Group(DEFAULT, "to all-reduce at the first read of a gradient", Targets(nn.Parameter, "grad", are_values=True)),
+    Group(
+        DEFAULT, "to all-reduce at the first read of a gradient", Targets("torch.nn:Parameter", "grad", are_values=True)
+    ),
     Group(
         DEFAULT,
         "to skip the gradients in a fast-forward",
-        Targets(nn.Module, "zero_grad"),
+        Targets("torch.nn:Module", "zero_grad"),
         Targets("torch.autograd", internals.RUN_BACKWARD),
     ),
     Group(
@@ -171,7 +181,7 @@ GROUPS: Final = (
         Targets(DataLoader, internals.GET_ITERATOR),
         Targets("torch", "tensor as_tensor asarray"),
         Targets(Tensor, "new_tensor"),
-        Targets(Variable, "__new__"),
+        Targets("torch.autograd:Variable", "__new__"),
     ),
     Group(
         DEFAULT,
@@ -188,7 +198,7 @@ GROUPS: Final = (
         f"{DEFAULT}, {FEDERATED}",
         "the same seeds for new generators; at a site, to notice a fixed seed",
         Targets("random", "seed"),
-        Targets(Random, "seed"),
+        Targets("random:Random", "seed"),
         Targets("torch", "seed"),
         Targets("torch.random", "seed"),
         Targets("numpy.random.bit_generator", "randbits"),
@@ -199,15 +209,15 @@ GROUPS: Final = (
         Targets(DataLoader, "__iter__"),
         Targets(internals.LoaderIterator, f"__init__ {internals.NEXT_INDEX}"),
         Targets(internals.StreamFetcher, "__init__"),
-        Targets(nn.Module, "train"),
+        Targets("torch.nn:Module", "train"),
         Targets(internals.BatchNorm, "__init__"),
         Targets(Optimizer, "__init__"),
     ),
-    Group(GOSSIP, "to notice weights that the script loads", Targets(nn.Module, "load_state_dict")),
+    Group(GOSSIP, "to notice weights that the script loads", Targets("torch.nn:Module", "load_state_dict")),
     Group(
         FEDERATED,
         "to keep a site's random numbers private, and to warn about noise under a fixed seed",
-        Targets(nn.Module, "__init__"),
+        Targets("torch.nn:Module", "__init__"),
         Targets("torch.autograd", "grad"),
         Targets("torch.utils.data.dataset", "randperm"),
         Targets("random", "setstate"),
