@@ -116,7 +116,7 @@ async def to_socket() -> AsyncIterator[tuple[Connection, socket.socket]]:
 async def connected(root: Path) -> AsyncIterator[tuple[Agent, Connection]]:
     async with to_socket() as (connection, far):
         with far.makefile("rb") as source, far.makefile("wb") as output:
-            agent = Agent(cast(Workplace, SimpleNamespace(root=root)), output)
+            agent = Agent(cast(Workplace, SimpleNamespace(root=root, temporary=root)), output)
             serving = threading.Thread(target=agent.serve, args=(source,))
             serving.start()
             try:
