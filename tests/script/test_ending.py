@@ -57,6 +57,7 @@ for epoch in range(int(get("EPOCHS", 12))):
         result = model(held_out)
     if get("NUMPY"):
         result.numpy()
+    result.numpy().tofile("predictions.bin")
     if get("VERBOSE"):
         print(result.max().item())
     loss = result.square().mean()
@@ -93,7 +94,7 @@ def saved(folder: Path) -> dict[Path, bytes]:
 
 
 def test_a_resumed_script_decides_as_without_the_interruption(machine: Start, tmp_path: Path) -> None:
-    machine(*RESUME, "train.py", STALL="1").finish(77)
+    assert "checkpoint keeps" not in machine(*RESUME, "train.py", STALL="1").finish(77)
     before = saved(tmp_path)
     assert "ended after 4 steps" in machine(*RESUME, "train.py", EPOCHS="2").finish(ExitCode.CONFIG)
     assert saved(tmp_path) == before
@@ -105,7 +106,8 @@ def test_a_resumed_script_decides_as_without_the_interruption(machine: Start, tm
 
 
 def test_a_read_that_is_too_large_for_the_log_stops_the_script(machine: Start, tmp_path: Path) -> None:
-    machine(*RESUME, "train.py", STALL="1", NUMPY="1").finish(77)
+    output = machine(*RESUME, "train.py", STALL="1", NUMPY="1").finish(77)
+    assert len(re.findall(r"train.py:\d+ reads more values from tensors than a checkpoint keeps", output)) == 1
     before = saved(tmp_path)
     output = machine(*RESUME, "train.py", NUMPY="1").finish(ExitCode.INCOMPLETE)
     assert re.search(r"train.py:\d+ reads a value .* add --resume-changed", output), output

@@ -13,7 +13,7 @@ from typing import Any
 import numpy
 import torch
 
-from grapevine.script.shared_batches.counters import Counters, SavedCounters
+from grapevine.script.recovery.counters import Counters, SavedCounters
 
 
 def train(size: int, epochs: int, at_end: Callable[[Counters], object]) -> dict[str, Any]:
@@ -136,7 +136,9 @@ def test_the_lengths_of_caches_and_buffers_stay_those_of_their_contents() -> Non
         counters, cache, pool = Counters(), Cache(), Namespace(count=0, images=[])
         counters.observe()
         cache.length, cache.table = 10 * size, torch.zeros(1, 10 * size)
-        pool.count, pool.images = 3 * size, [b""] * 3 * size
+        for _ in range(3 * size):
+            pool.count += 1
+            pool.images.append(b"")
         transfer(counters)
         return cache.length, pool.count
 
@@ -162,3 +164,35 @@ def test_unusual_objects_do_not_stop_the_search() -> None:
         return total
 
     assert [run(size) for size in (8, 2)] == [800, 800]
+
+
+def test_numbers_that_happen_to_equal_a_size_or_the_time_are_restored() -> None:
+    transfer = Transfer()
+
+    def run(number: int) -> tuple[int, int, float]:
+        counters, cache, seen, top, worst = Counters(), Cache(), 0, 0, 0.0
+        counters.observe()
+        cache.table, labels = torch.zeros(48, 6), torch.zeros(number)
+        seen += len(labels)
+        top, worst = 54 - number, sum([time.monotonic()])
+        transfer(counters)
+        return seen, top, worst
+
+    first, second = (run(number) for number in (48, 6))
+    assert second == first
+
+
+def test_a_decision_by_the_clock_is_not_restored() -> None:
+    transfer = Transfer()
+
+    def run(limit: float) -> tuple[bool, bool]:
+        counters, is_late, stops = Counters(), False, False
+        counters.observe()
+        deadline = int(time.time()) + limit
+        is_late = time.time() > deadline
+        if is_late:
+            stops = True
+        transfer(counters)
+        return is_late, stops
+
+    assert [run(limit) for limit in (-5, 5000)] == [(True, True), (False, False)]

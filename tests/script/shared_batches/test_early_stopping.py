@@ -7,11 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-import torch
 
-from grapevine.script.loader.position import Phase
-from grapevine.script.shared_batches import metrics
-from grapevine.script.state.read_hooks import seen_reads
 from tests.ports import free_address
 from tests.script.machines import PATIENCE_SECONDS, Start, machines
 from tests.script.shared_batches.test_resume import QUIET, SAVING, saved_steps
@@ -92,13 +88,3 @@ def test_a_late_peer_that_stops_in_skipped_steps_starts_again_and_trains(machine
     go.touch()
     assert "starting the script again, without skipping steps" in late.finish()
     first.finish()
-
-
-def test_a_full_log_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics, "MAX_BYTES", 100)
-    reasons: list[str] = []
-    run, late = (metrics.Metrics(lambda: Phase.EVALUATION, reasons.append) for _ in range(2))
-    with seen_reads(lambda: run):
-        torch.zeros(100).numpy()
-    late.replay(run.state())
-    assert "more than" in reasons[0]

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from grapevine.script.recovery.counters import Counters
 from grapevine.script.shared_batches.best_model import ModelFiles
-from grapevine.script.shared_batches.counters import Counters
 from tests.script.shared_batches.test_counters import Transfer
 
 FRAMEWORK = """

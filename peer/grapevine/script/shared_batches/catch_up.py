@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from grapevine.channel.events import DifferentRun
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.batches import Batches
+from grapevine.script.recovery.counters import SavedCounters
+from grapevine.script.recovery.step_reads import StepReads
 from grapevine.script.shared_batches.best_model import ModelFiles, restore_variables, scores_and_copies
-from grapevine.script.shared_batches.counters import SavedCounters
-from grapevine.script.shared_batches.metrics import Metrics
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.hooks import Gradients
@@ -66,7 +66,7 @@ class CatchUp:
         )
         self.has_common_start = self.expects_checkpoint = self.accepts_changes = False
         self.is_aligned = True
-        self.metrics = Metrics(lambda: batches.phase, self._on_mismatch)
+        self.metrics = StepReads(lambda: batches.phase, self._on_mismatch)
         self.num_uncounted = self._num_sums = 0
         self._no_skip_notice = ""  # set if the loop must not skip steps
         self._has_other_metrics = False

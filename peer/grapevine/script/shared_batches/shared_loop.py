@@ -33,12 +33,12 @@ from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.loader.batches import Batches, TrainingComplete
+from grapevine.script.recovery.step_reads import StepReads
 from grapevine.script.shared_batches.catch_up import CatchUp
 from grapevine.script.shared_batches.checkpoints import CheckpointSender
 from grapevine.script.shared_batches.exchange import GradientExchange
 from grapevine.script.shared_batches.joining import Joiner
 from grapevine.script.shared_batches.loop_status import LoopStatus
-from grapevine.script.shared_batches.metrics import Metrics
 from grapevine.script.shared_batches.pace_report import PaceReporter
 from grapevine.script.shared_batches.shard_control import ShardControl
 from grapevine.script.shared_batches.state_transfer import StateReceiver, StateSender
@@ -128,7 +128,7 @@ class SplitLoop(Engine):
         self._patches.enter_context(self.catch_up.files.active())
         self._patches.enter_context(seen_reads(self._metrics))
 
-    def _metrics(self) -> Metrics | None:
+    def _metrics(self) -> StepReads | None:
         return self.catch_up.metrics if threading.get_ident() == self._thread and os.getpid() == self._pid else None
 
     # for the user

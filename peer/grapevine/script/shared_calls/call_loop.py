@@ -259,10 +259,11 @@ class CallLoop(Engine):
             self._connect().profiler.timer.thread_ratio = self._context.num_cores / self._num_threads
         if self._context.scope is not None:
             self._context.scope.record_tensors()
+        forward = self._hooks.parts.fast_forward
+        forward.accepts_changes = self._request.resumes_changed
         if self._context.sources is not None:
             self._context.sources.update()
-            forward = self._hooks.parts.fast_forward
-            forward.describe, forward.accepts_changes = self._describe, self._request.resumes_changed
+            forward.describe, forward.reads.is_checkpointed = self._describe, True
             forward.on_checkpoint, forward.on_resume = self.files.expect, self.files.resume
             self.files.watch()
         self._daemon.see_news()

@@ -9,7 +9,6 @@ A false positive costs one message per reading. A line that the analysis misses 
 from __future__ import annotations
 
 import ast
-import linecache
 import re
 import sys
 from collections import defaultdict
@@ -18,6 +17,7 @@ from functools import lru_cache
 from types import FrameType, FunctionType, ModuleType
 from typing import Final
 
+from grapevine.script.recovery.syntax import assignments, name_of, nodes_of
 from grapevine.script.state.read_keys import module_of
 from grapevine.script.user_code import is_user_file
 
@@ -60,7 +60,7 @@ def _imported_files(frame: FrameType) -> Iterator[str]:
 @lru_cache(maxsize=64)
 def _deciding_calls(paths: frozenset[str]) -> set[tuple[str, int]]:
     """Return the file and line of each call without arguments whose result can reach a decision."""
-    nodes = [(path, node) for path in paths for node in _nodes(path)]
+    nodes = [(path, node) for path in paths for node in nodes_of(path)]
     values = _values_by_name(nodes)
     pending = [(path, node) for path, node in nodes if _is_decision(node)]
     pending += [each for name in [*filter(SETTING.search, values)] for each in values.pop(name)]
@@ -70,22 +70,15 @@ def _deciding_calls(paths: frozenset[str]) -> set[tuple[str, int]]:
         for node in ast.walk(expression):
             if isinstance(node, ast.Call) and not (node.args or node.keywords):
                 lines.update((path, line) for line in range(node.lineno, (node.end_lineno or node.lineno) + 1))
-            pending += values.pop(_name(node), ())
+            pending += values.pop(name_of(node), ())
     return lines
-
-
-def _nodes(path: str) -> list[ast.AST]:
-    try:
-        return [*ast.walk(ast.parse("".join(linecache.getlines(path))))]
-    except (SyntaxError, ValueError, RecursionError):
-        return []
 
 
 def _is_decision(node: ast.AST) -> bool:
     """Return whether a node is a comparison, or a call whose name refers to an optimizer option or a scheduler."""
     if isinstance(node, ast.Compare):
         return any(isinstance(operator, _COMPARISONS) for operator in node.ops)
-    return isinstance(node, ast.Call) and SETTING.search(_name(node.func)) is not None
+    return isinstance(node, ast.Call) and SETTING.search(name_of(node.func)) is not None
 
 
 def _values_by_name(nodes: list[tuple[str, ast.AST]]) -> dict[str, list[tuple[str, ast.AST]]]:
@@ -108,35 +101,11 @@ def _values_by_name(nodes: list[tuple[str, ast.AST]]) -> dict[str, list[tuple[st
 
 def _bindings(node: ast.AST, functions: dict[str, list[ast.arguments]]) -> Iterator[tuple[str, ast.AST]]:
     """Yield the (name, expression) pairs that an assignment, a function's return statements or a call's arguments create."""
-    if isinstance(node, ast.Assign):
-        for target in node.targets:
-            yield from _assigned(target, node.value)
-    elif isinstance(node, ast.AugAssign | ast.AnnAssign | ast.NamedExpr) and node.value is not None:
-        yield from _assigned(node.target, node.value)
-    elif isinstance(node, _FUNCTIONS):
+    yield from assignments(node)
+    if isinstance(node, _FUNCTIONS):
         yield from ((node.name, each) for each in ast.walk(node) if isinstance(each, ast.Return))
-    elif isinstance(node, ast.Call) and (signatures := functions.get(_name(node.func))):
+    elif isinstance(node, ast.Call) and (signatures := functions.get(name_of(node.func))):
         for signature in signatures:
             names = [each.arg for each in signature.args if each.arg not in ("self", "cls")]
             yield from zip(names, node.args, strict=False)
         yield from ((each.arg or "", each.value) for each in node.keywords)
-
-
-def _assigned(target: ast.expr, value: ast.expr) -> Iterator[tuple[str, ast.AST]]:
-    """Yield the (name, expression) pairs of an assignment, unpacking tuples and lists."""
-    if not isinstance(target, ast.Tuple | ast.List):
-        yield _name(target) or _name(getattr(target, "value", target)), value
-    elif isinstance(value, ast.Tuple | ast.List) and len(value.elts) == len(target.elts):
-        for pair in zip(target.elts, value.elts, strict=True):
-            yield from _assigned(*pair)
-    else:
-        for each in target.elts:
-            yield from _assigned(each, value)
-
-
-def _name(node: ast.AST) -> str:
-    """Return the name of a variable, an attribute or a constant key. Return "" for other nodes."""
-    match node:
-        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(value=str(name))):
-            return name
-    return ""

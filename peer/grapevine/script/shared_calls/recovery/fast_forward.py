@@ -174,6 +174,7 @@ class FastForward:
     def before_step(self, optimizer: Optimizer) -> None:
         """Record an optimizer. Raises ClusterError if its options differ from those of the checkpoint."""
         self.optimizers.add(optimizer)
+        self.reads.see_step()
         self._copy_if_scope_has_grown()
         if self._first_settings is None:
             settings = [*settings_of(optimizer.param_groups)]

@@ -1,10 +1,6 @@
-"""Logs the values that a script reads from tensors, for example with `item()`, and replays them during a fast-forward.
+"""Stores the default engine's tensor reads (script/recovery/reads.py) in the replicated log.
 
-The tensors of a fast-forwarding script can come from stale weights, or from the zeros that replace large outputs. With the logged values,
-it still makes the same decisions as the other peers, for example about early stopping, the learning rate or the best model.
-
-All reads between two events (forward passes or optimizer steps) form one log entry. A read is identified by its source line
-(state/read_keys.py) and its index among that line's reads, so a line that only one peer runs does not affect the others.
+All reads between two events (forward passes or optimizer steps) form one log entry.
 
 The log may drop values, but it keeps a checksum for each source line. A script can therefore continue if its own values turn out to be
 correct, as random indices are.
@@ -13,8 +9,6 @@ correct, as random indices are.
 from __future__ import annotations
 
 import json
-import math
-from base64 import b64decode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
@@ -27,10 +21,11 @@ from grapevine.protocols.shared_calls.messages import LogEntry, join, split
 from grapevine.protocols.shared_calls.records import READS
 from grapevine.protocols.shared_calls.shared_values import MAX_SECONDS
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.recovery.exports import Place, is_exported, running_places
+from grapevine.script.recovery.reads import Read, ReadRecorder, encode
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.recovery.legacy_read_keys import are_legacy, legacy_key
 from grapevine.script.shared_calls.tensors.packing import CALL_BYTES, EVALUATION_BYTES, FEW
-from grapevine.script.state.read_hooks import PLAIN
 from grapevine.script.state.read_keys import read_key
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
@@ -39,16 +34,16 @@ from grapevine.system.own_process import print_warning
 SHORT: Final = 400
 #: A checksum begins with this character.
 CHECKSUM: Final = "#"
-UNKNOWN: Final = (
-    "{} reads a value that is not in the log; it may be wrong, because a fast-forward replaces large outputs with zeros"
-)
+UNKNOWN: Final = "{} reads a value that is not in the log; it may be wrong, because a fast-forward has stale weights, and zeros for large outputs"
 TO_RESUME: Final = (
     "The checkpoint is unchanged. If no decision (such as early stopping) depends on this value, add --resume-changed; otherwise "
     "start again with another checkpoint folder, and reduce large outputs with torch before you read them"
 )
 TO_JOIN: Final = "Reduce large outputs with torch before you read them, or start all peers together with --min-peers"
-_ENCODER: Final = json.JSONEncoder(default=lambda number: {"real": number.real, "imag": number.imag})
-_DECODER: Final = json.JSONDecoder(object_hook=lambda parts: complex(**parts))
+UNLOGGED: Final = (
+    "{} reads more values from tensors than a checkpoint keeps. If they depend on the model, a resume can't reproduce them, and may "
+    "need --resume-changed; reduce large tensors with torch before you read them"
+)
 
 
 class LineReads(NamedTuple):
@@ -61,7 +56,7 @@ class LineReads(NamedTuple):
 _UNREAD: Final = LineReads()
 
 
-class TensorReadLog:
+class TensorReadLog(ReadRecorder):
     """Records or replays the tensor reads since the last forward pass or optimizer step.
 
     Args:
@@ -71,49 +66,78 @@ class TensorReadLog:
     Attributes:
         is_lenient: Whether a value that is missing from the log causes a warning instead of an error.
         is_logged: False if the log was written by a version that did not record reads.
+        is_checkpointed: Whether this process saves checkpoints.
     """
 
     def __init__(self, communicator: Communicator, is_replaying: Callable[[], bool]) -> None:
         self.is_lenient = False
         self.is_logged = True
+        self.is_checkpointed = False
         self._communicator = communicator
         self._is_replaying = is_replaying
         self._lines: dict[str, LineReads] = {}
-        self._unconfirmed: dict[str, str] = {}  # "file:line" of the reads whose local values await the checksum test
+        # "file:line" of the reads whose local values await the checksum test, and whether the script had got zeros
+        self._unconfirmed: dict[str, tuple[str, bool]] = {}
+        self._unlogged = ""  # "file:line" of the first read that the log lacks, and that is no export
+        self._training: list[Place] = []
         self._values: dict[str, list[str]] = {}
         self._bytes_left = CALL_BYTES
         self._logged: tuple[dict[str, LineReads], dict[str, list[str]]] | None = None
         self._unmatched = ""  # "file:line" of a read that was not found in an entry of format 2
         self._has_warned = False
 
-    def see(self, name: str, value: Any, caller: FrameType) -> Any:
-        """Record or replay a read, and return the value that the script should get.
+    def see_step(self) -> None:
+        """Record where the script trains, and warn once if checkpoints from this step on lack values."""
+        self._training = running_places()
+        if self._unlogged and self.is_checkpointed and not self._has_warned:
+            self._has_warned = True
+            print_warning(UNLOGGED.format(self._unlogged))
 
-        Args:
-            name: The name of the reading method, such as "item".
-            value: The result on this peer.
-            caller: The frame that made the read.
-
-        Raises:
-            ClusterError: If the value may be wrong, and the log can't correct it.
-        """
-        if not isinstance(value, PLAIN):
-            return value
+    def _select(self, name: str, value: Any, caller: FrameType) -> str | None:
         key = read_key(name, caller)
-        if key is None:
-            return value
+        if key is not None and self._is_replaying():
+            lines, _ = self._entry()
+            if key not in lines and are_legacy(lines):
+                return legacy_key(name, caller, lines) or key
+        return key
+
+    def _entry(self) -> tuple[dict[str, LineReads], dict[str, list[str]]]:
+        self._logged = self._logged or _unpack(self._communicator.lookup_reads())
+        return self._logged
+
+    def _lookup(self, read: Read) -> str | None:
+        if not self._is_replaying():
+            return None
+        texts, index = self._entry()[1].get(read.key, ()), self._lines.get(read.key, _UNREAD).num_reads
+        return texts[index] if index < len(texts) else None
+
+    def _adopt(self, recorded: Any, own: Any) -> Any:
+        if not isinstance(own, numpy.ndarray):
+            return type(own)(recorded)
+        if recorded.shape != own.shape:
+            return recorded.copy()
+        if recorded.tobytes() != own.tobytes():  # the array must still share its memory with the tensor
+            own[...] = recorded
+        return own
+
+    def _store(self, read: Read, value: Any, *, is_replayed: bool) -> None:
+        """Log a value, or verify it in a fast-forward. Raises ClusterError if it may be wrong."""
+        text = _encode(value)
         if self._is_replaying():
-            value = self._replay(key, name, value, caller)
+            self._verify(read, text, is_known=is_replayed or self._lookup(read) == _checksum(text))
             if self._communicator.failure is not None:
                 raise self._communicator.failure
-            return value
-        text = _encode(value)
-        line = self._add(key, text)
-        if line.num_reads <= FEW or self._bytes_left > 0:
+            return
+        if has_room := self._add(read.key, text).num_reads <= FEW or self._bytes_left > 0:
             text = text if len(text) <= max(self._bytes_left, SHORT) else _checksum(text)
-            self._values.setdefault(key, []).append(text)
+            self._values.setdefault(read.key, []).append(text)
             self._bytes_left -= len(text) + 4
-        return value
+        is_missing = not has_room or text.startswith(CHECKSUM)
+        if is_missing and not self._unlogged and self._may_decide(read):
+            self._unlogged = read.location
+
+    def _may_decide(self, read: Read) -> bool:
+        return read.method != "__repr__" and not is_exported(read.caller, self._training)
 
     def logged_clock_reading(self, key: str, agree: Callable[[], float]) -> float:
         """Return the logged clock reading for a source line, or the result of `agree` if there is none.
@@ -133,8 +157,7 @@ class TensorReadLog:
         """Return the next logged clock reading of a source line, or None if it is missing or invalid."""
         communicator = self._communicator
         if self._is_replaying():
-            self._logged = self._logged or _unpack(communicator.lookup_reads())
-            _, values = self._logged
+            _, values = self._entry()
         else:
             _, values = _unpack(communicator.link.entry(communicator.positions.reads))
         with suppress(LookupError, ValueError):
@@ -150,47 +173,30 @@ class TensorReadLog:
         self._lines[key] = line = LineReads(num_reads + 1, crc32(f"{text} ".encode(), checksum))
         return line
 
-    def _replay(self, key: str, name: str, value: Any, caller: FrameType) -> Any:
-        """Return the logged value of a read. If the log lacks it, return the local value, which the line's checksum must confirm."""
-        self._logged = self._logged or _unpack(self._communicator.lookup_reads())
-        lines, values = self._logged
-        is_legacy = key not in lines and are_legacy(lines)
-        if is_legacy:
-            key = legacy_key(name, caller, lines) or key
-        try:
-            text = values[key][self._lines.get(key, _UNREAD).num_reads]
-            if text.startswith(CHECKSUM):
-                logged_checksum = text
-                text = _encode(value)
-                is_known = logged_checksum == _checksum(text)
-            else:
-                value = _decode(text, value)
-                is_known = True
-        except (LookupError, ValueError, TypeError):
-            text = _encode(value)
-            is_known = False
-        own = self._add(key, text)
-        logged = lines.get(key, _UNREAD)
-        if not is_known and self._communicator.has_zeros:
-            location = f"{caller.f_code.co_filename}:{caller.f_lineno}"
-            may_decide = name != "__repr__"
-            if may_decide and own.num_reads <= logged.num_reads:
-                self._unconfirmed[key] = location
-            else:  # the other peers did not read this value, so none of their decisions depended on it
-                self._report_missing(location, may_decide=may_decide and not self.is_logged)
-                if may_decide and is_legacy:
-                    self._unmatched = location
-        if own.num_reads == logged.num_reads:
-            location = self._unconfirmed.pop(key, "")
-            if location and own != logged:
-                self._report_missing(location, may_decide=True)
-        return value
+    def _verify(self, read: Read, text: str, *, is_known: bool) -> None:
+        """Count a read of a fast-forward. If the log lacks its value, the line's checksum must confirm the local one."""
+        lines, _ = self._entry()
+        own, logged = self._add(read.key, text), lines.get(read.key, _UNREAD)
+        has_zeros = self._communicator.has_zeros
+        if not is_known and own.num_reads <= logged.num_reads:
+            if self._may_decide(read):
+                self._unconfirmed[read.key] = read.location, has_zeros
+        elif not is_known and has_zeros:
+            # The other peers did not read this value, so none of their decisions depended on it.
+            may_decide = self._may_decide(read)
+            self._report_missing(read.location, is_error=may_decide and not self.is_logged)
+            if may_decide and are_legacy(lines):
+                self._unmatched = read.location
+        if own.num_reads == logged.num_reads and read.key in self._unconfirmed:
+            location, had_zeros = self._unconfirmed.pop(read.key)
+            if own != logged:
+                self._report_missing(location, is_error=had_zeros)
 
-    def _report_missing(self, location: str, *, may_decide: bool) -> None:
-        """Report a value that may be wrong: with an error if it may affect the script's decisions, and otherwise with one warning."""
+    def _report_missing(self, location: str, *, is_error: bool) -> None:
+        """Report a value that may be wrong, with an error or with one warning."""
         communicator = self._communicator
         message = UNKNOWN.format(location)
-        if may_decide and not self.is_lenient:
+        if is_error and not self.is_lenient:
             fix = TO_RESUME if communicator.link.view.can_resume else TO_JOIN
             communicator.failure = ClusterError(f"{message}. {fix}", ExitCode.INCOMPLETE)
         elif not self._has_warned:
@@ -200,10 +206,11 @@ class TensorReadLog:
     def flush(self) -> None:
         """Write the pending reads to the log, and report unconfirmed values. Called before each event and at the end of the script."""
         while self._unconfirmed:
-            self._report_missing(self._unconfirmed.popitem()[1], may_decide=True)
+            _, (location, had_zeros) = self._unconfirmed.popitem()
+            self._report_missing(location, is_error=had_zeros)
         if self._unmatched and self._logged is not None and self._logged[0].keys() - self._lines.keys():
             # Another version of Python may have logged the read with that key.
-            self._report_missing(self._unmatched, may_decide=True)
+            self._report_missing(self._unmatched, is_error=True)
         self._unmatched = ""
         if self._values:
             first = {
@@ -225,28 +232,9 @@ def _checksum(text: str) -> str:
 
 def _encode(value: Any) -> str:
     """Return a value as text for the log. A large array is reduced to its checksum."""
-    if type(value) in (float, int) and math.isfinite(value):
-        return repr(value)  # the same text as JSON, but faster
-    if not isinstance(value, numpy.ndarray):
-        return _ENCODER.encode(value)
-    if value.nbytes > EVALUATION_BYTES:
+    if isinstance(value, numpy.ndarray) and value.nbytes > EVALUATION_BYTES:
         return f"{CHECKSUM}{crc32(numpy.ascontiguousarray(value).data):x}"
-    return json.dumps([value.shape, b64encode(value.tobytes()).decode()])
-
-
-def _decode(text: str, own: Any) -> Any:
-    """Decode a logged value into the type of the local value `own`. Raises ValueError or TypeError."""
-    if type(own) is float:
-        return float(text)
-    value, _ = _DECODER.raw_decode(text)
-    if not isinstance(own, numpy.ndarray):
-        return type(own)(value)
-    array = numpy.frombuffer(b64decode(value[1]), own.dtype).reshape(value[0])
-    if array.shape != own.shape:
-        return array.copy()
-    if array.tobytes() != own.tobytes():  # the array must still share its memory with the tensor
-        own[...] = array
-    return own
+    return encode(value)
 
 
 def _unpack(entry: LogEntry | None) -> tuple[dict[str, LineReads], dict[str, list[str]]]:

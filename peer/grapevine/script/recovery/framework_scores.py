@@ -1,7 +1,7 @@
 """Finds the best score and the patience of early stopping in a framework's trainer, such as that of ultralytics or Lightning.
 
-A detector's evaluation can't be replayed in skipped steps (metrics.py), so these numbers must come from the run. They are selected by name,
-because a framework's other numbers can be process ids or file offsets."""
+A detector's evaluation can't be replayed in skipped steps (step_reads.py), so these numbers must come from the run. They are selected by
+name, because a framework's other numbers can be process ids or file offsets."""
 
 from __future__ import annotations
 

@@ -8,8 +8,8 @@ import ctypes
 import linecache
 import re
 import sys
-from collections import deque
-from collections.abc import Iterator, MutableMapping
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import contextmanager, suppress
 from inspect import CO_OPTIMIZED
 from threading import Thread
@@ -20,7 +20,8 @@ import numpy
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from grapevine.script.shared_batches.framework_scores import framework_frames, framework_scores
+from grapevine.script.recovery.framework_scores import framework_frames, framework_scores
+from grapevine.script.recovery.number_roles import number_roles
 from grapevine.script.state.read_keys import COMPREHENSIONS
 from grapevine.script.user_code import is_user_file
 
@@ -70,10 +71,12 @@ class UserNumbers:
 
     def __init__(self, frames: dict[FrameType, MutableMapping[str, Any]]) -> None:
         self.variables: dict[str, Variable] = {}
-        self._sizes: set[int] = set()  # the lengths of all tensors and arrays, and all dimensions of those in a model
+        # the paths of the first dimension of all tensors and arrays, and of all dimensions of those in a model, by their sizes
+        self._sizes = defaultdict[int, list[str]](list)
         trainers = [names.get("self") for frame, names in frames.items() if not is_user_file(frame.f_code.co_filename)]
         frames = {frame: names for frame, names in frames.items() if is_user_file(frame.f_code.co_filename)}
         self._frames = frames
+        self._files = {frame.f_code.co_filename for frame in frames}  # and those of the classes of all searched objects
         roots: dict[str, Any] = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
         for frame, names in frames.items():
             if names is not frame.f_globals:
@@ -84,11 +87,21 @@ class UserNumbers:
             if (value := owner.get(name)) is None or _is_number(type(value)):
                 self.variables[path] = Variable(owner, name, value)
 
-    def is_size(self, variable: Variable) -> bool:
-        """Return whether a variable equals the size of a tensor, or the length of a list in the same object, as in a replay buffer."""
+    def is_time(self, path: str) -> bool:
+        """Return whether the script computes a variable from its clock."""
+        return self.variables[path].name in number_roles(frozenset(self._files)).times
+
+    def equal_sizes(self, path: str) -> list[str]:
+        """Return the paths of the tensor dimensions and list lengths that a variable equals, and that it may describe.
+
+        A running sum describes none. A count can only describe a list in its own object, as in a replay buffer."""
+        variable, roles = self.variables[path], number_roles(frozenset(self._files))
+        names = set(path.split("/")[-1 if isinstance(variable.owner, Mapping) else -2 :])
+        if type(variable.value) is not int or names & (roles.sums - roles.counts):
+            return []
         siblings = [] if id(variable.owner) in self._roots else _items(variable.owner)
-        lengths = {len(value) for _, value in siblings if type(value) in (list, deque)}
-        return type(variable.value) is int and (variable.value in self._sizes or variable.value in lengths)
+        lists = [str(name) for name, value in siblings if type(value) in (list, deque) and len(value) == variable.value]
+        return lists if names & roles.counts else lists + self._sizes[variable.value][:MAX_ITEMS]
 
     def unfinished_sums(self) -> set[str]:
         """Return the paths of the targets of running statements like `total += f()`, which would overwrite a restored value."""
@@ -114,12 +127,15 @@ class UserNumbers:
                 with suppress(Exception):
                     kind = type(value)
                     if issubclass(kind, Tensor | numpy.ndarray):
-                        self._sizes.update(value.shape if is_in_model else value.shape[:1])
+                        for dim, size in enumerate(value.shape if is_in_model else value.shape[:1]):
+                            self._sizes[size].append(f"{path}/{name}/{dim}")
                     elif value is None or _is_number(kind) or _is_float_list(value):
                         if not isinstance(owner, tuple):
                             self.variables[f"{path}/{name}"] = Variable(owner, name, value)
                     elif id(value) not in seen and (content := _content(value)) is not None:
                         seen.add(id(value))
+                        if kind.__module__.partition(".")[0] not in sys.stdlib_module_names:
+                            self._files.add(_file_of(kind))
                         queue.append((f"{path}/{name}", content, is_in_model or issubclass(kind, nn.Module)))
 
 
@@ -133,7 +149,8 @@ def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
         names = frame.f_locals if is_function else frame.f_globals
         if is_function and sys.version_info < (3, 13):
             # The frame, `names` and the argument refer to the dict. Another reference comes from the script's `locals()`.
-            snapshots.append((frame, sys.getrefcount(names) > 3))
+            # After a trace function, Python deletes the variables that the dict lacks.
+            snapshots.append((frame, sys.getrefcount(names) > 3 or frame.f_trace is not None))
         frames[frame] = names
     try:
         yield UserNumbers(frames)
@@ -181,6 +198,10 @@ def _is_float_list(value: Any) -> bool:
     return type(value) in (list, deque) and len(value) > 0 and issubclass(type(value[-1]), float | numpy.floating)
 
 
+def _file_of(kind: type) -> str:
+    return getattr(sys.modules.get(kind.__module__), "__file__", None) or "<>"
+
+
 def _content(value: Any) -> Any:
     """Return the list, tuple or dict with the variables inside an object, or None if the search must not enter it.
 
@@ -191,7 +212,7 @@ def _content(value: Any) -> Any:
     if issubclass(kind, type | Tensor | Dataset | DataLoader | Thread) or not kind.__dictoffset__:
         return None
     attributes = object.__getattribute__(value, "__dict__")
-    if is_user_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<"):
+    if is_user_file(_file_of(kind)):
         return attributes
     is_record = attributes and all(issubclass(type(each), _FIELDS) for each in attributes.values())
     return attributes if is_record and not kind.__module__.startswith("grapevine.") else None

@@ -5,17 +5,14 @@ of the run instead, at the same statement of the same step at which the run has 
 
 from __future__ import annotations
 
-import time
 from collections import deque
-from typing import Any, Final, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
 
-from grapevine.script.shared_batches.user_numbers import UserNumbers, user_frames, user_numbers
+from grapevine.script.recovery.user_numbers import UserNumbers, user_frames, user_numbers
 from grapevine.script.state.read_keys import read_key
 
 #: Lists of floats up to this length are saved.
 MAX_FLOATS: Final = 100_000
-#: A wall-clock time up to this far in the future may be a deadline.
-DEADLINE_SECONDS: Final = 30 * 86400
 
 
 class SavedCounters(TypedDict):
@@ -24,12 +21,14 @@ class SavedCounters(TypedDict):
     Attributes:
         statement: Identifies the statement that the script was running.
         values: The numbers and the lists of floats, by their paths.
-        host_specific: The paths of those that may be a time stamp or the size of the current batch.
+        sizes: For each of them, the tensor dimensions and list lengths that it equals.
+        host_specific: Replaces `sizes` in format 3: the paths of the numbers that equal any size.
     """
 
     statement: str
     values: dict[str, Any]
-    host_specific: list[str]
+    sizes: NotRequired[dict[str, list[str]]]
+    host_specific: NotRequired[list[str]]
 
 
 class Counters:
@@ -39,7 +38,6 @@ class Counters:
         self._first_values: dict[str, Any] = {}
         self._changed: set[str] = set()
         self._corrections: dict[str, float] = {}
-        self._clocks_at_start = _clocks()
 
     def observe(self) -> None:
         """Record the first values of new variables. Call this early in each epoch, before its sums are complete."""
@@ -50,8 +48,8 @@ class Counters:
         """Return the current counters. Lists with more than `max_floats` elements are left out."""
         with user_numbers() as numbers:
             values = self._changed_values(numbers, max_floats)
-        host_specific = [path for path in values if self._is_host_specific(numbers, path)]
-        return SavedCounters(statement=_present_statement(), values=values, host_specific=host_specific)
+        sizes = {path: found for path in values if (found := numbers.equal_sizes(path))}
+        return SavedCounters(statement=_present_statement(), values=values, sizes=sizes)
 
     def restore(self, saved: SavedCounters) -> bool:
         """Overwrite the counters if the script runs the statement at which they were saved. Return whether it does."""
@@ -63,7 +61,7 @@ class Counters:
             for path in saved["values"].keys() & numbers.variables.keys():
                 variable, new = numbers.variables[path], saved["values"][path]
                 own = variable.plain()
-                if path in saved["host_specific"] and self._is_host_specific(numbers, path):
+                if numbers.is_time(path) or _is_own_size(numbers, path, saved):
                     continue
                 if path in unfinished and isinstance(own, int | float) and isinstance(new, int | float):
                     self._corrections[path] = new - own
@@ -94,21 +92,16 @@ class Counters:
                 values[path] = value
         return values
 
-    def _is_host_specific(self, numbers: UserNumbers, path: str) -> bool:
-        """Return whether a variable may come from this host's clocks, or be the length of one of the script's tensors or lists."""
-        variable = numbers.variables[path]
-        if isinstance(value := variable.value, float):
-            wall, *others = _clocks()
-            ends = (wall + DEADLINE_SECONDS, *others)
-            return any(start <= value <= end for start, end in zip(self._clocks_at_start, ends, strict=True))
-        return numbers.is_size(variable)
+
+def _is_own_size(numbers: UserNumbers, path: str, saved: SavedCounters) -> bool:
+    """Return whether a variable equals the same size here as in the run, like `n` after `n = len(x)`. It must then keep its value."""
+    own = numbers.equal_sizes(path)
+    if "sizes" not in saved:
+        return bool(own) and path in saved["host_specific"]
+    return not set(own).isdisjoint(saved["sizes"].get(path, ()))
 
 
 def _present_statement() -> str:
     """Return a key for the statement that the user's code runs now."""
     frame = next(user_frames(), None)
     return (frame and read_key("counters", frame)) or ""
-
-
-def _clocks() -> tuple[float, ...]:
-    return time.time(), time.monotonic(), time.perf_counter()
