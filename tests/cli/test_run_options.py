@@ -133,7 +133,6 @@ def test_variables_for_tasks_and_launchers_are_no_options(
         ({"partition": "own"}, "--partition own needs the total number of peers"),
         ({"topology": "ring", "budget": 0.5}, "it is for --algorithm matcha"),
         ({"topology": "ring", "split": "calls"}, "needs --split loader"),
-        ({"topology": "ring", "checkpoint": "saved", "resume_changed": True}, "^--resume-changed: with"),
         ({"wire_dtype": "int8", "full_precision": True}, "--wire-dtype int8 uses lossy compression"),
         ({"algorithm": "choco-sgd", "full_precision": True}, "choco-sgd uses lossy compression"),
         ({"topology": "ring"}, "add --peers N"),

@@ -67,6 +67,7 @@ class PhaseModel(NamedTuple):
         gradient_path: The file of `GradientSlots`, if the loop exchanges gradients.
         shapes: The shapes of those slots.
         freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
+        sources: The name and the hash of each file of the script, for the checkpoint folder. None if another process reports them.
     """
 
     path: str
@@ -79,6 +80,7 @@ class PhaseModel(NamedTuple):
     gradient_path: str = ""
     shapes: Shapes = ()
     freeze_batch_norm: int | None = None
+    sources: tuple[tuple[str, str], ...] | None = None
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

@@ -24,6 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
+from grapevine.checkpoints.gossip_commands import Command
 from grapevine.checkpoints.rotation import Rotation
 from grapevine.system.exit_codes import ConfigError
 
@@ -37,6 +38,8 @@ FORMAT: Final = 3
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"
+#: This file names the checkpoint that was the newest when a script with a time limit ended by itself.
+JOB_END: Final = "job-end.txt"
 LOG_SUFFIX: Final = ".ckptlog"
 #: The folder keeps this number of checkpoints, so that a damaged file does not lose the training.
 KEPT: Final = 2
@@ -191,7 +194,7 @@ def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | N
     return None
 
 
-def changes(header: Header, words: Sequence[str]) -> str:
+def changes(header: Header | Command, words: Sequence[str]) -> str:
     """Describe how the command or its source files changed since a checkpoint. Return "" if they did not."""
     if [*map(os.path.normpath, header.words)] != [*map(os.path.normpath, words)]:
         return f"it belongs to `{' '.join(header.words)}`"
@@ -207,6 +210,12 @@ def is_outdated(path: Path) -> bool:
         final, (later, age) = _read_header(path, file), newest
         is_same = final.words == later.words and (final.sources | later.sources) == (later.sources | final.sources)
         return not is_same and time.time() - os.fstat(file.fileno()).st_mtime > age
+    return False
+
+
+def is_last_of_job(path: Path) -> bool:
+    with suppress(OSError):
+        return path.with_name(JOB_END).read_bytes() == path.name.encode()
     return False
 
 
@@ -227,6 +236,12 @@ def check_writable(folder: Path) -> None:
     except OSError as error:
         why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
         raise ConfigError(f"--checkpoint: can't write into {folder}: {why}") from None
+
+
+def end_job(folder: Path) -> None:
+    """Record that the next command begins a new job from the newest checkpoint, if there is one."""
+    with suppress(OSError, IndexError):
+        (folder / JOB_END).write_text(files_in(folder)[0].name)
 
 
 def _temporary(folder: Path) -> Path:

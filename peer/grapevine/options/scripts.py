@@ -318,8 +318,6 @@ def _loss_reduction_conflicts(config: Config, given: Mapping[str, Any]) -> Itera
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     cause = "--local-steps" if _has_only_local_steps(given, config.algorithm) else f"--algorithm {config.algorithm}"
     yield from _loader_conflicts(given, cause)
-    if given.get("resume_changed"):
-        yield f"--resume-changed: with {cause}, a checkpoint does not depend on the text of the script; leave it out"
     wire_dtype = config.wire_dtype or ("int8" if config.algorithm == "choco-sgd" else "fp32")
     if given.get("full_precision") and wire_dtype != "fp32":
         lossy = f"--wire-dtype {wire_dtype}" if config.wire_dtype else cause

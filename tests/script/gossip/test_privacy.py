@@ -28,12 +28,14 @@ if os.environ["PARTITION"] == "own":
     model.register_buffer("mean_of_data", torch.tensor({SECRET}))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=1e-30)
 os.listdir(".")
+score = 0.0
 while not os.path.exists(os.environ["END"]):
     for batch in DataLoader(torch.full((32, 1), {SECRET}), 8):
         time.sleep(0.02)
         optimizer.zero_grad()
         model(batch).mean().backward()
         optimizer.step()
+        score = batch.mean().item()
         print("step", flush=True)
 """
 
@@ -74,7 +76,7 @@ def test_only_gradients_and_their_common_moments_leave_a_site(algorithm: str, ma
     gradients = struct.pack("<f", 3.0), struct.pack("<f", 8 * 3.0)  # a ring weights it by its 8 samples
     found = [any(value in each for each in sent[kind] for value in gradients) for kind in ("vector", "snapshot")]
     assert found == [True, algorithm == "ring-all-reduce"]
-    secrets = struct.pack("<f", SECRET), struct.pack("<d", SECRET), str(SECRET).encode()
+    secrets = struct.pack("<f", SECRET), struct.pack("<d", SECRET), str(SECRET).encode(), b"evaluations"
     assert not any(secret in each for messages in sent.values() for each in messages for secret in secrets)
 
 
@@ -88,7 +90,9 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
     has_loss = any(loss == pytest.approx(SECRET) for loss in losses)
     has_momentum = any(struct.pack("<f", SECRET) in each for each in sent["snapshot"])
     assert len(losses) > 0 < len(sent["snapshot"])
-    assert has_loss == has_momentum == (partition == "iid")
+    has_score = any(str(SECRET).encode() in each for each in sent["snapshot"])
+    has_reads = any(b"evaluations" in each for each in sent["snapshot"])
+    assert has_loss == has_momentum == has_score == has_reads == (partition == "iid")
     model = struct.pack("<f", 1.0)
     assert set(sent["vector"]) == {model}
     # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do.

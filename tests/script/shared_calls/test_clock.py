@@ -187,7 +187,7 @@ def test_a_loop_that_waits_sends_few_messages() -> None:
         holder: Any = type("Holder", (), {"now": pickle.loads(pickle.dumps(time.time))})
         assert holder().now()
     communicator.link.close()
-    assert len(set(keys)) == len(keys) == 1 + 16  # the downtime and the first readings
+    assert len(set(keys)) == len(keys) == 2 + 16  # the downtime, the jobs and the first readings
 
 
 def test_a_peer_whose_partners_are_idle_only_logs_its_readings(monkeypatch: pytest.MonkeyPatch) -> None:

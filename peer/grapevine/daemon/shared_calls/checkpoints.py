@@ -22,7 +22,7 @@ from grapevine.protocols.shared_calls.log import ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member, StateSaved
 from grapevine.protocols.shared_calls.messages import Position, SharedValue
 from grapevine.protocols.shared_calls.records import LogRecord, position_of, record_of, take_batch
-from grapevine.protocols.shared_calls.shared_values import add_downtime
+from grapevine.protocols.shared_calls.shared_values import JOB_ENDED, add_downtime, add_job
 from grapevine.system.exit_codes import ConfigError
 
 #: How long the thread that writes a checkpoint waits for the event loop.
@@ -68,6 +68,9 @@ class CallCheckpoints:
                     raise OSError(errno.ENOSPC, f"its log does not fit into the temporary folder. {ADVICE}")
             file = await asyncio.to_thread(store, found.state)
             facts = add_downtime(facts, time.time() - found.path.stat().st_mtime)
+            facts = [each for each in facts if each.key != JOB_ENDED]
+            if files.is_last_of_job(found.path):
+                facts = add_job(facts, found.header.position)
         except (OSError, ValueError) as error:
             raise ConfigError(f"--checkpoint: can't load {found.path}: {getattr(error, 'strerror', error)}") from None
         member.resume(facts, found.header.frontier, found.header.position, str(file))
@@ -114,9 +117,11 @@ class CallCheckpoints:
             raise OSError(errno.EIO, "some log entries were lost, because the temporary folder was full or unusable")
         return batch
 
-    async def finish(self) -> None:
-        """Wait until the last checkpoint is on the disk."""
+    async def finish(self, member: Member) -> None:
+        """Wait until the last checkpoint is on the disk, and record whether the script has ended its job."""
         await self._saver.finish()
+        if member.has_agreed_on(JOB_ENDED):
+            await asyncio.to_thread(files.end_job, self._saver.folder)
 
 
 def _records_of(checkpoint: files.Checkpoint, facts: list[SharedValue]) -> Iterator[LogRecord]:

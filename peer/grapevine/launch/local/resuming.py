@@ -9,10 +9,11 @@ from pathlib import Path
 from grapevine.channel.events import CheckpointRefused
 from grapevine.channel.variables import CLUSTER
 from grapevine.checkpoints import script_checkpoints as files
+from grapevine.checkpoints.gossip_commands import recorded_command
 from grapevine.options.request import ClusterRequest
 from grapevine.security.site_seed import lacks_seeds, seed_file
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import print_notice, print_warning
 
 
 def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRequest:
@@ -29,7 +30,8 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     files.check_writable(folder := Path(request.checkpoint))
     _check_engine(request, folder)
     if request.is_gossip:  # its peers have the checkpoints of tasks
-        return request
+        _check_gossip_command(request, folder, words)
+        return request._replace(words=words)
     seed = files.seed_for(folder)
     if (found := files.read_newest(folder, print_notice)) is not None:
         seed, changes = found.header.seed, files.changes(found.header, words)
@@ -41,6 +43,21 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
             raise CheckpointRefused(str(found.path), changes, advice).as_error(ConfigError)
         print_notice(f"the script fast-forwards to the checkpoint of step {found.header.steps} in {folder}")
     return request._replace(words=words, run_seed=seed, seed=None if request.seed is None else seed)
+
+
+def _check_gossip_command(request: ClusterRequest, folder: Path, words: Sequence[str]) -> None:
+    """Raise ConfigError if the script or its arguments have changed since the checkpoints in a folder."""
+    if request.resumes_changed or not any(folder.glob("peer-*/*.safetensors")):
+        return
+    if (saved := recorded_command(folder, words)) is None or not (changes := files.changes(saved, words)):
+        return
+    if request.seed is None and [*saved.words] != [*words]:  # another host may share the folder
+        print_warning(f"this command continues from {folder}, although {changes}")
+        return
+    raise ConfigError(
+        f"--checkpoint: can't continue from {folder}, because {changes}. Choose another folder to start from scratch, or add "
+        "--resume-changed if the saved steps would be the same"
+    )
 
 
 def _check_engine(request: ClusterRequest, folder: Path) -> None:

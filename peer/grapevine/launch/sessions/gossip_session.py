@@ -22,6 +22,7 @@ from grapevine.assembly.parts import BAD_INPUT, make_schedule
 from grapevine.channel.gossip import PhaseModel
 from grapevine.channel.messages import Joined, LeftCluster
 from grapevine.channel.shared_memory import take_vector
+from grapevine.checkpoints.gossip_commands import Command, record_command
 from grapevine.checkpoints.phases import folder_of, next_run, phase_of
 from grapevine.checkpoints.script_checkpoints import seed_for
 from grapevine.daemon.gossip.gossip_peer import GossipPeer
@@ -116,6 +117,7 @@ class GossipSession(Session):
             file = ModelFile(model.path)
             vector = take_vector(Path(model.path), model.num_elements)
             self._have_stepped.add(loop.number)
+            await asyncio.to_thread(self._record_command, model)
             await self._wait_for_turn(loop.number)
             serve = partial(self._serve_phase, loop, model, vector)
             left = await (self.search.run(options, serve) if loop.slot is None else serve(loop.slot))
@@ -128,6 +130,13 @@ class GossipSession(Session):
                 self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
             loop.phase += 1
             loop.script.send(left)
+
+    def _record_command(self, model: PhaseModel) -> None:
+        request = self._request
+        if request.checkpoint is not None and model.sources is not None:
+            command = Command(request.words, dict(model.sources))
+            with suppress(OSError):  # the checkpoints report a full disk
+                record_command(Path(request.checkpoint), command, is_only=request.seed is not None)
 
     async def _serve_phase(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Train or fast-forward through one phase, and return its outcome. Errors that the slot search should retry are raised."""

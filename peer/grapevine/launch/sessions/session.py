@@ -122,7 +122,7 @@ class Session:
             self._is_complete |= loop.is_complete and not number
             if has_ended:
                 if calling.checkpoints is not None:
-                    await calling.checkpoints.finish()
+                    await calling.checkpoints.finish(calling.member)
                 if loop.checkpoints is not None:
                     await loop.checkpoints.saver.finish()
                 await loop.stepping.wait_until_needless()

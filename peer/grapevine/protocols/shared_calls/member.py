@@ -227,6 +227,9 @@ class Member:
         self._transfer.stored = position, file
         self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
 
+    def has_agreed_on(self, key: int) -> bool:
+        return key in self._facts
+
     def request_state(self) -> None:
         """Make the script save its state after its next step with current weights, or at its end. A `StateSaved` action follows."""
         self._state_requests[self.slot] = ()

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from grapevine.protocols.shared_calls.messages import SharedValue
+from grapevine.protocols.shared_calls.messages import Position, SharedValue
 
 #: The memory limit for all values, and the overhead of each value.
 MAX_BYTES: Final = 1 << 24
@@ -17,9 +17,14 @@ TRANSIENT: Final = 1 << 48
 NUM_TRANSIENT: Final = 256
 #: The key of the total time between the run's checkpoints and their resumptions.
 DOWNTIME: Final = 1 << 43
+#: The key of the positions at which new jobs have continued the run, after the script had ended by itself.
+JOB_STARTS: Final = DOWNTIME + 1
+#: A script that reads the clock proposes this key when it ends by itself.
+JOB_ENDED: Final = DOWNTIME + 2
 #: A larger time from a peer is invalid, and would overflow when it is rounded.
 MAX_SECONDS: Final = 1e12
 _SECONDS: Final = struct.Struct("<d")
+_POSITION: Final = struct.Struct("<2q")
 
 
 def pack_seconds(seconds: float) -> bytes:
@@ -37,6 +42,18 @@ def add_downtime(facts: Sequence[SharedValue], seconds: float) -> list[SharedVal
     earlier = next((unpack_seconds(fact.data, 0.0) for fact in facts if fact.key == DOWNTIME), 0.0)
     total = SharedValue(DOWNTIME, True, pack_seconds(earlier + max(seconds, 0.0)))
     return [total, *(fact for fact in facts if fact.key != DOWNTIME)]
+
+
+def add_job(facts: Sequence[SharedValue], position: Position) -> list[SharedValue]:
+    """Return a checkpoint's shared values, with the start of a new job at its position."""
+    earlier = next((fact.data for fact in facts if fact.key == JOB_STARTS), b"")
+    starts = SharedValue(JOB_STARTS, True, earlier + _POSITION.pack(*position[:2]))
+    return [starts, *(fact for fact in facts if fact.key != JOB_STARTS)]
+
+
+def unpack_jobs(data: bytes) -> list[Position]:
+    """Decode the value of JOB_STARTS. An invalid one has no positions."""
+    return [] if len(data) % _POSITION.size else [*_POSITION.iter_unpack(data)]
 
 
 class SharedValues:

@@ -32,6 +32,7 @@ from grapevine.script.gossip.own_steps import OwnSteps
 from grapevine.script.gossip.participant import Participant, trained_ids
 from grapevine.script.gossip.phases import Phases
 from grapevine.script.gossip.site_rules import SiteRules
+from grapevine.script.gossip.skipped_reads import SkippedReads
 from grapevine.script.gossip.step_times import StepTimes
 from grapevine.script.loader.batches import Batches
 from grapevine.script.patching import Method, patched
@@ -83,6 +84,7 @@ class GossipLoop(Engine):
             self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
         self._phases = Phases(daemon, request)
         self._outcome = Outcome(request)
+        self._reads = SkippedReads(self.batches)
         self._script: Participant | None = None
         self._earlier_steps, self._divides = 0, False
 
@@ -92,6 +94,7 @@ class GossipLoop(Engine):
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
+        self._patches.enter_context(self._reads.active())
         if self._sites:
             self._patches.enter_context(self._sites.first_inputs.counted())
         self._patches.enter_context(self._end.active())
@@ -171,6 +174,7 @@ class GossipLoop(Engine):
         """Wait until the other loops have ended too, and continue with the averaged model."""
         if (script := self._script) is None or os.getpid() != self._pid:
             return
+        self._reads.end_loop()
         if script.is_stopped:
             script.leave_loop()
             self._phases.end_loop(script.model)
@@ -247,6 +251,8 @@ class GossipLoop(Engine):
         if not self._daemon.is_open:
             self._outcome.was_alone |= not script.is_over
             return samples > 0 and not script.is_over
+        if not script.count.is_following:
+            self._reads.before_step()
         if self._sites and script.count.is_new(trained_ids(optimizer)):
             self._sites.before_step(script, samples, self._phases.planned)
         return script.before_step(optimizer, samples)
@@ -254,6 +260,7 @@ class GossipLoop(Engine):
     def _after_step(self, optimizer: Optimizer) -> None:
         if (script := self._script) is None or not self._daemon.is_open:
             return
+        self._reads.restore_counters()
         self._end.watch()
         is_endless = script.mixed.is_over and script.count.steps > 2 * script.mixed.averaged.most_steps + SPARE_STEPS
         if not (script.model.has(optimizer) and script.model.fits):
@@ -303,6 +310,7 @@ class GossipLoop(Engine):
         """Join the cluster, and continue with its model. Raises ClusterError."""
         if self._script is None:
             self._context.begin_training()
+        self._reads.begin_phase()
         script = self._join()
         script.begin()
         self._daemon.can_go_on, self._files.began_at = True, script.mixed.began_at
@@ -310,6 +318,8 @@ class GossipLoop(Engine):
             print_notice(
                 "the run is in a later phase; the script skips the steps before it, so the metrics that it reports for them are wrong"
             )
+        elif script.mixed.position and self._reads.is_replaying:
+            print_notice(f"the run is at step {script.mixed.position}; the script skips the steps before it")
         elif script.mixed.position:
             print_notice(
                 f"the run is at step {script.mixed.position}; the script skips the steps before it, so the metrics that it "
@@ -331,9 +341,11 @@ class GossipLoop(Engine):
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
             except OSError as error:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
-            parts = self._daemon, request, self.gradients, self._times, model
+            parts = self._daemon, request, self.gradients, self._times, model, self._reads
             self._script = CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, *parts)
             may_freeze = isinstance(self._script, CommonSteps) and self._script.may_freeze
+            if self._context.sources is not None:
+                message = message._replace(sources=tuple(self._context.sources.current().items()))
             self._phases.begin(model, message, may_freeze=may_freeze)
         return self._script
 

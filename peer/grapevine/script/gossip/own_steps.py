@@ -94,4 +94,4 @@ class OwnSteps(Participant):
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
 
     def _pack(self, *, ends_phase: bool) -> Tensor | None:
-        return None if ends_phase else packed(lambda: own_state(self._gradients))
+        return packed(lambda: {"reads": self._reads.state(), **({} if ends_phase else own_state(self._gradients))})

@@ -25,6 +25,7 @@ from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.saved_state import Received
+from grapevine.script.gossip.skipped_reads import SkippedReads
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.step_times import StepTimes
 from grapevine.script.state.optimizer_state import parameters_of
@@ -69,7 +70,9 @@ class Participant(ABC):
         gradients: Gradients,
         times: StepTimes,
         model: ModelVector,
+        reads: SkippedReads,
     ) -> None:
+        self._reads = reads
         self.model, self.count, self.mixed = model, StepCount(), MixedModel()
         self.first, self.samples = (0, 0), 0.0
         self.has_mean = self.is_stopped = self._awaits_reply = False
@@ -260,6 +263,7 @@ class Participant(ABC):
         was_over, self.mixed = self.mixed.is_over, reply
         if reply.state or reply.moments:
             self._state = Received(reply)
+            self._state.replay(self._reads)
         if reply.has_model:
             self.model.write()
         if reply.has_model or reply.sum is not None:

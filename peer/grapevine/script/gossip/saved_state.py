@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from grapevine.channel.gossip import MixedModel, SumKey
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.script.gossip.skipped_reads import SkippedReads
 from grapevine.script.state.optimizer_state import StateError, schedulers_of
 from grapevine.script.state.training_state import TrainingState
 from grapevine.script.step_gradients.hooks import Gradients
@@ -43,7 +44,9 @@ def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingSt
     return state | {"schedulers": [], "optimizers": [each | {"settings": []} for each in state["optimizers"]]}
 
 
-def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: bool = True) -> Tensor:
+def packed_apart(
+    gradients: Gradients, model: Tensor, key: SumKey, reads: SkippedReads, *, has_own: bool = True
+) -> Tensor:
     """Serialize the state of a script that exchanges gradients, with the optimizer moments separate from the site's private state.
 
     The moments are equal at all sites, so they may be sent to other sites. The private state may not.
@@ -55,8 +58,14 @@ def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: b
             each["states"] = []
         return state
 
+    private = packed(lambda: {"reads": reads.state(), **(own() if has_own else {})})
     return pack_tree(
-        {"model": model, "key": [*key], "own": packed(own) if has_own else None, "moments": packed(gradients.moments)}
+        {
+            "model": model,
+            "key": [*key],
+            "own": private,
+            "moments": packed(gradients.moments),
+        }
     )
 
 
@@ -66,13 +75,18 @@ class Received:
     def __init__(self, reply: MixedModel) -> None:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
+    def replay(self, reads: SkippedReads) -> None:
+        """Pass on the tensor reads of the steps before this state. Checkpoints of version 0.3 and earlier have none."""
+        with suppress(BadSnapshot, LookupError, TypeError, AttributeError, ValueError):
+            if self._own:
+                reads.replay(unpack_tree(self._own)["reads"])
+
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
         """Load the state. `is_in_step` is whether the script has already computed a gradient."""
         try:
             if self._moments:
                 gradients.restore_moments(_without_nan(unpack_tree(self._moments)))
-            if self._own:
-                state = unpack_tree(self._own)
+            if self._own and "optimizers" in (state := unpack_tree(self._own)):  # the end of a phase has none
                 _without_nan([(each["states"], each["settings"]) for each in state["optimizers"]])
                 if is_in_step:  # the current gradient has the old scale
                     state = _without_schedules(state, gradients) | {"scalers": []}

@@ -11,6 +11,7 @@ from typing import Final
 
 from grapevine.checkpoints.script_checkpoints import digest_of
 from grapevine.script.user_code import is_user_file
+from grapevine.system.mirror import original
 
 #: A script argument with one of these suffixes names a configuration file. JSON is omitted, because it is just as often an output.
 CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
@@ -29,7 +30,7 @@ class SourceDigests:
     def __init__(self, words: Sequence[str]) -> None:
         digest = digest_of(Path(words[0]))
         self.digests = {words[0]: digest} if digest else {}
-        self._working_directory = Path.cwd()
+        self._working_directory = original(Path.cwd())
         self._arguments = words[1:]
         self._seen: set[str] = set()
 
@@ -45,9 +46,9 @@ class SourceDigests:
         config_files = {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
         configurations = {name: digest_of(self._working_directory / name) for name in config_files - self._seen}
         self.digests = {name: digest for name, digest in configurations.items() if digest} | self.digests
-        script = self._working_directory / (_file_of(sys.modules["__main__"]) or "__main__")
+        script = original(self._working_directory / (_file_of(sys.modules["__main__"]) or "__main__"))
         own = self._working_directory, script.parent
-        for path in (_beside(script, self._working_directory / name) for name in module_files - self._seen):
+        for path in (_beside(script, original(self._working_directory / name)) for name in module_files - self._seen):
             if not (any(map(path.is_relative_to, own)) and is_user_file(str(path))):
                 continue
             if digest := digest_of(path):

@@ -30,6 +30,11 @@ EVALUATION_BYTES: Final = 32 << 20
 OTHER_BYTES: Final = 8 << 20
 #: An array or a list with more elements is not recorded if the script only writes it to a file.
 MAX_EXPORTED: Final = 1024
+OTHER_RESULTS: Final = (
+    "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
+    "numeric variables of your own code are restored from the run; a framework's variables are restored only if their names "
+    "contain best, patience, bad or wait"
+)
 TOO_MUCH: Final = (
     "{} has read more values from tensors than Grapevine keeps, so a resumed run or a late peer gets different ones there; "
     "reduce large tensors with torch before you read them"

@@ -18,7 +18,7 @@ from grapevine.channel.events import DifferentRun
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.batches import Batches
 from grapevine.script.recovery.counters import SavedCounters
-from grapevine.script.recovery.step_reads import StepReads
+from grapevine.script.recovery.step_reads import OTHER_RESULTS, StepReads
 from grapevine.script.shared_batches.best_model import ModelFiles, restore_variables, scores_and_copies
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
@@ -33,11 +33,6 @@ SKIPPING: Final = "the run is at step {}; the script skips the steps before it"
 OWN_COUNT: Final = "This peer copies the run's model, but keeps its own epoch count and its own position in the data"
 OTHER_START: Final = (
     f"this script's initial weights differ from the run's, perhaps because it loaded its own checkpoint. {OWN_COUNT}"
-)
-NO_METRICS: Final = (
-    "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
-    "numeric variables of your own code are restored from the run; a framework's variables are restored only if their names "
-    "contain best, patience, bad or wait"
 )
 ENDED_EARLY: Final = "training did not resume: the script ended after {} steps, while fast-forwarding to step {}. {}"
 CHECK_EPOCHS: Final = "Check that it has the same number of epochs as the run"
@@ -107,7 +102,7 @@ class CatchUp:
         has_right_weights = self._num_sums >= self._target
         if not (has_right_weights or self._has_other_metrics):
             self._has_other_metrics = True
-            print_warning(NO_METRICS.format(reason))
+            print_warning(OTHER_RESULTS.format(reason))
 
     def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.

@@ -17,6 +17,7 @@ from grapevine.channel.journal_place import JournalPlace
 from grapevine.channel.reloading import Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import START
+from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.file_access.journal import FileJournal
@@ -66,7 +67,7 @@ class CallLoop(Engine):
         )
         self._has_met = False  # whether the first reading of the clock has waited for the other peers
         self._is_replaced = False  # by another engine
-        self._is_closed = False
+        self._is_closed = self._has_exited = False
         self._final_failure: ClusterError | None = None
         self._communicator: Communicator | None = None
         self._patches, self._sharing = ExitStack(), ExitStack()
@@ -113,6 +114,9 @@ class CallLoop(Engine):
             pending.discard()
             forward.renew()
             self._final_failure = self.failure
+            has_ended = (is_complete or self._has_exited) and not (self._final_failure or stop_signals.received)
+            if has_ended and self._context.sources is not None:
+                self.clock.end_job()
             if is_complete:
                 with suppress(PeerNotNeeded):
                     forward.finish()
@@ -175,6 +179,7 @@ class CallLoop(Engine):
 
     def blame(self, error: BaseException) -> BaseException:
         """If skipped batches may have caused the error, the script will be restarted."""
+        self._has_exited = isinstance(error, SystemExit)
         return error if self._hooks.skipping is None else self._hooks.skipping.blame(error)
 
     # files

@@ -22,9 +22,18 @@ from typing import Final
 import torch
 
 from grapevine.protocols.shared_calls.messages import Position
-from grapevine.protocols.shared_calls.shared_values import DOWNTIME, TRANSIENT, pack_seconds, unpack_seconds
+from grapevine.protocols.shared_calls.shared_values import (
+    DOWNTIME,
+    JOB_ENDED,
+    JOB_STARTS,
+    TRANSIENT,
+    pack_seconds,
+    unpack_jobs,
+    unpack_seconds,
+)
 from grapevine.script.patching import patched
-from grapevine.script.shared_calls.clock_sites import decides
+from grapevine.script.shared_calls.clock_sites import decides, schedules
+from grapevine.script.shared_calls.clock_start import JobStart
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.tensors.packing import FEW
 from grapevine.script.state.read_keys import read_key
@@ -45,6 +54,7 @@ class CommonClock:
 
     Agreed and logged times exclude the run's downtime, and all downtime so far is added before the script sees them. After a resume,
     elapsed time therefore continues from the checkpoint, while absolute time still matches a deadline or another time source.
+    If the script had ended by itself, the resume is a new job, and the time since its start begins again (clock_start.py).
 
     Args:
         hooks: Gives access to the script's position and to its log of reads.
@@ -61,6 +71,18 @@ class CommonClock:
         self._downtime: float | None = None  # known from the first common reading on
         self._position: Position = ()
         self._counts = Counter[str]()  # the readings of each line at this position
+        self._job_starts: list[Position] = []  # those that the script has not passed yet
+        self._first: float | None = None  # the last reading before the training that can start a time limit
+        self.earlier_seconds = 0.0
+
+    @property
+    def has_trained(self) -> bool:
+        return self._hooks.has_trained
+
+    def end_job(self) -> None:
+        """Report that the script has ended by itself, perhaps at its time limit."""
+        if self._first is not None:
+            self._agree(JOB_ENDED, b"")
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -76,7 +98,16 @@ class CommonClock:
 
         In other threads, in a forward pass and while data are loaded, the peers run different code. There it returns an estimate."""
         seconds = self._read_without_downtime(caller)
-        return seconds + (self._downtime or 0.0)
+        now = seconds + (self._downtime or 0.0)
+        if (
+            self.has_trained
+            or self._downtime is None
+            or not is_user_file(caller.f_code.co_filename)
+            or schedules(caller)
+        ):
+            return now  # a schedule spans all jobs, and so does Lightning's `max_time`
+        self._first = seconds
+        return JobStart(now, self) if self._job_starts else now
 
     def _read_without_downtime(self, caller: FrameType) -> float:
         """Return the agreed or logged time for a source line, or a local estimate where the peers can't agree on one."""
@@ -87,8 +118,12 @@ class CommonClock:
         if self._downtime is None:
             self._downtime = _rounded(unpack_seconds(self._agree(DOWNTIME, pack_seconds(0.0)), 0.0))
             self._offset -= self._downtime
+            self._job_starts = unpack_jobs(self._agree(JOB_STARTS, b""))
         reads = hooks.current_reads()
         position = () if reads is None else hooks.parts.communicator.position[:2]
+        while self._job_starts and position >= self._job_starts[0] and self._first is not None:
+            del self._job_starts[0]
+            self.earlier_seconds = self._last - self._first
         if position != self._position:
             self._position = position
             self._counts = Counter()

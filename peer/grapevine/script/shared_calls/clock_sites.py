@@ -36,13 +36,24 @@ def decides(caller: FrameType) -> bool:
     path = caller.f_code.co_filename
     if not is_user_file(path):
         return LIGHTNING.fullmatch(module_of(caller)) is not None
+    return (path, caller.f_lineno) in _deciding_calls(_visible_files(caller), has_comparisons=True)
+
+
+def schedules(caller: FrameType) -> bool:
+    """Return whether the clock reading at the current line of this frame may reach a learning rate."""
+    return (caller.f_code.co_filename, caller.f_lineno) in _deciding_calls(
+        _visible_files(caller), has_comparisons=False
+    )
+
+
+def _visible_files(caller: FrameType) -> frozenset[str]:
     paths = set[str]()
     frame: FrameType | None = caller
     while frame is not None:
         if is_user_file(frame.f_code.co_filename):
             paths.update([frame.f_code.co_filename], _imported_files(frame))
         frame = frame.f_back
-    return (path, caller.f_lineno) in _deciding_calls(frozenset(filter(is_user_file, paths)))
+    return frozenset(filter(is_user_file, paths))
 
 
 def _imported_files(frame: FrameType) -> Iterator[str]:
@@ -58,11 +69,13 @@ def _imported_files(frame: FrameType) -> Iterator[str]:
 
 
 @lru_cache(maxsize=64)
-def _deciding_calls(paths: frozenset[str]) -> set[tuple[str, int]]:
+def _deciding_calls(paths: frozenset[str], *, has_comparisons: bool) -> set[tuple[str, int]]:
     """Return the file and line of each call without arguments whose result can reach a decision."""
     nodes = [(path, node) for path in paths for node in nodes_of(path)]
     values = _values_by_name(nodes)
-    pending = [(path, node) for path, node in nodes if _is_decision(node)]
+    pending = [
+        (path, node) for path, node in nodes if _is_decision(node) and (has_comparisons or isinstance(node, ast.Call))
+    ]
     pending += [each for name in [*filter(SETTING.search, values)] for each in values.pop(name)]
     lines = set[tuple[str, int]]()
     while pending:

@@ -34,7 +34,7 @@ from grapevine.system.own_process import print_warning
 SHORT: Final = 400
 #: A checksum begins with this character.
 CHECKSUM: Final = "#"
-UNKNOWN: Final = "{} reads a value that is not in the log; it may be wrong, because a fast-forward has stale weights, and zeros for large outputs"
+UNKNOWN: Final = "{} reads a value that is not in the log; it may be wrong, because a fast-forward has stale weights and placeholders"
 TO_RESUME: Final = (
     "The checkpoint is unchanged. If no decision (such as early stopping) depends on this value, add --resume-changed; otherwise "
     "start again with another checkpoint folder, and reduce large outputs with torch before you read them"

@@ -1,0 +1,46 @@
+"""Records the command and the source files to which the checkpoints of a gossip script belong: FOLDER/command-HASH.json.
+
+Sites that share a folder can have different commands, so each command has a file. These files are never sent to another peer."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from grapevine.system.output import write_whole
+
+
+class Command(NamedTuple):
+    """A script with its arguments, and the hash of each of its source files."""
+
+    words: Sequence[str]
+    sources: Mapping[str, str]
+
+
+def record_command(folder: Path, command: Command, *, is_only: bool) -> None:
+    """Write the file of a command. If it `is_only` one of its run, delete the others. Raises OSError."""
+    path, data = _path(folder, command.words), json.dumps(command._asdict()).encode()
+    write_whole(path, folder / f"command-{secrets.token_hex(8)}.partial", memoryview(data))
+    if is_only:
+        for other in set(folder.glob("command-*.json")) - {path}:
+            other.unlink(missing_ok=True)
+
+
+def recorded_command(folder: Path, words: Sequence[str]) -> Command | None:
+    """Return the record with these words, or else any other. Folders of version 0.3 and earlier have none."""
+    for path in (_path(folder, words), *folder.glob("command-*.json")):
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            found = json.loads(path.read_bytes())
+            return Command([*map(str, found["words"])], dict(found["sources"]))
+    return None
+
+
+def _path(folder: Path, words: Sequence[str]) -> Path:
+    text = json.dumps([*map(os.path.normpath, words)])
+    return folder / f"command-{zlib.crc32(text.encode()):08x}.json"

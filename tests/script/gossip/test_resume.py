@@ -1,0 +1,53 @@
+"""Tests that a resumed gossip run has the history of all its phases, and notices a changed script."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from grapevine.system.exit_codes import ExitCode
+from tests.script.gossip.runs import QUIET
+from tests.script.machines import Start
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SCRIPT = """
+import sys, torch
+from torch.utils.data import DataLoader
+
+def main():
+    torch.manual_seed(0)
+    model, x = torch.nn.Linear(2, 1), torch.randn(128, 2)
+    for parameters, epochs in ([model.bias], 3), (model.parameters(), int(sys.argv[1])):
+        optimizer = torch.optim.SGD(parameters, 0.01)
+        for epoch in range(epochs):
+            total = 0.0
+            for batch in DataLoader(x, 16):
+                model.zero_grad()
+                loss = model(batch).square().mean()
+                loss.backward()
+                optimizer.step()
+                total += loss.item() * len(batch)
+            print("epoch", epoch, total, model(x).square().mean().item())
+
+main()
+"""
+
+
+@pytest.mark.parametrize("options", ["--partition own", pytest.param("--algorithm dpsgd", marks=pytest.mark.nightly)])
+def test_a_longer_run_needs_resume_changed_and_repeats_the_history(
+    options: str, machine: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    run = "run", *QUIET, "--local", "2", "--closing", "barrier", "--checkpoint", "saved", *options.split()
+    first = machine(*run, "train.py", "2").finish()
+    assert "it belongs to `train.py 2`" in machine(*run, "train.py", "3").finish(ExitCode.CONFIG)
+    (tmp_path / "train.py").write_text(f"{SCRIPT}print('done')")
+    assert "train.py has changed" in machine(*run, "train.py", "2").finish(ExitCode.CONFIG)
+    second = machine(*run, "--resume-changed", "train.py", "3").finish()
+    before, after = (re.findall("^epoch .*", each, re.MULTILINE) for each in (first, second))
+    assert len(before) == 5
+    assert after[:-1] == before, second
+    assert "warning" not in second
