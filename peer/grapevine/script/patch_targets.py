@@ -170,8 +170,8 @@ GROUPS: Final = (
         Targets("torch.autograd", internals.RUN_BACKWARD),
     ),
     Group(
-        DEFAULT,
-        "[the same decisions by elapsed time](#the-clock)",
+        EVERY,
+        "[the same decisions by elapsed time](#the-clock), and time limits after a resume",
         Targets("time", "time monotonic perf_counter"),
         Targets("timeit", "default_timer"),
     ),

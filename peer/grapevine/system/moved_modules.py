@@ -116,6 +116,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.script.shared_calls.calls.divided": "grapevine.script.shared_calls.calls.sharded_call",
         "grapevine.script.shared_calls.calls.replays": "grapevine.script.shared_calls.calls.rng_history",
         "grapevine.script.shared_calls.calls.work": "grapevine.script.shared_calls.calls.dispatch",
+        "grapevine.script.shared_calls.clock_sites": "grapevine.script.recovery.clock_sites",
         "grapevine.script.shared_calls.exchanges": "grapevine.script.shared_calls.communicator",
         "grapevine.script.shared_calls.profile.doubts": "grapevine.script.shared_calls.profile.recheck_policy",
         "grapevine.script.shared_calls.profile.gain": "grapevine.script.shared_calls.profile.profiler",

@@ -24,9 +24,9 @@ from grapevine.protocols.shared_calls.shared_values import (
     add_downtime,
     pack_seconds,
 )
+from grapevine.script.recovery.clock_sites import decides
 from grapevine.script.shared_calls import clock
 from grapevine.script.shared_calls.clock import CommonClock
-from grapevine.script.shared_calls.clock_sites import decides
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.link import DaemonLink
 from grapevine.script.shared_calls.reduction.group import HostGroup

@@ -2,7 +2,7 @@
 
 For each reading, the first value that reaches the leader wins, so no peer waits for a straggler. During training, readings are also
 logged like tensor reads (recovery/reads.py) for peers that replay the log. Readings that affect no decision use the local clock
-(clock_sites.py).
+(recovery/clock_sites.py).
 """
 
 from __future__ import annotations
@@ -32,14 +32,13 @@ from grapevine.protocols.shared_calls.shared_values import (
     unpack_seconds,
 )
 from grapevine.script.patching import patched
-from grapevine.script.shared_calls.clock_sites import decides, schedules
-from grapevine.script.shared_calls.clock_start import JobStart
+from grapevine.script.recovery.clock_sites import CLOCKS, decides, schedules
+from grapevine.script.recovery.job_start import JobStart
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.tensors.packing import FEW
 from grapevine.script.state.read_keys import read_key
 from grapevine.script.user_code import is_user_file
 
-CLOCKS: Final = ("time", "monotonic", "perf_counter")
 #: The first key for readings before the training starts. These readings are kept for the entire run.
 BEFORE_TRAINING: Final = 1 << 44
 #: The results of `decides` are cached for this many lines.
@@ -54,7 +53,7 @@ class CommonClock:
 
     Agreed and logged times exclude the run's downtime, and all downtime so far is added before the script sees them. After a resume,
     elapsed time therefore continues from the checkpoint, while absolute time still matches a deadline or another time source.
-    If the script had ended by itself, the resume is a new job, and the time since its start begins again (clock_start.py).
+    If the script had ended by itself, the resume is a new job, and the time since its start begins again (recovery/job_start.py).
 
     Args:
         hooks: Gives access to the script's position and to its log of reads.

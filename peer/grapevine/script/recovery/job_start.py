@@ -1,7 +1,7 @@
 """A time stamp from before the training, which stands for the start of the current job.
 
-A script with a time limit stops itself, and its next job replays the steps of the earlier ones. The replay must measure the same durations
-as they did. After it, `time.time() - start` must begin at 0 again, although the script has read `start` long before."""
+A script with a time limit stops itself, and its next job replays the steps of the earlier ones. After the replay,
+`time.time() - start` must begin at 0 again. The clock itself can't be set back, because the script may also measure other intervals."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, Protocol
 class JobClock(Protocol):
     @property
     def earlier_seconds(self) -> float:
-        """The duration of the jobs that have ended before the script's current position."""
+        """How much of the script's time so far belongs to the steps of earlier jobs."""
 
     @property
     def has_trained(self) -> bool: ...
@@ -28,7 +28,7 @@ def _moving(operator: Callable[[float, Any], Any], *, is_offset: bool = False) -
 
 
 class JobStart(float):
-    """A float that advances by the duration of each job that ends. So does a deadline that is computed from it before the training."""
+    """A float that advances by the time of earlier jobs. So does a deadline that is computed from it before the training."""
 
     clock: JobClock
 

@@ -21,6 +21,7 @@ from grapevine.script.recovery.syntax import assignments, name_of, nodes_of
 from grapevine.script.state.read_keys import module_of
 from grapevine.script.user_code import is_user_file
 
+CLOCKS: Final = ("time", "monotonic", "perf_counter")
 #: These modules implement `max_time` and a `val_check_interval` that is a duration.
 LIGHTNING: Final = re.compile(
     r"(lightning\.pytorch|pytorch_lightning)\.(callbacks\.timer|loops\.(fit|training_epoch|evaluation)_loop)"
