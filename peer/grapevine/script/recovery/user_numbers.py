@@ -149,15 +149,14 @@ def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
         names = frame.f_locals if is_function else frame.f_globals
         if is_function and sys.version_info < (3, 13):
             # The frame, `names` and the argument refer to the dict. Another reference comes from the script's `locals()`.
-            # After a trace function, Python deletes the variables that the dict lacks.
-            snapshots.append((frame, sys.getrefcount(names) > 3 or frame.f_trace is not None))
+            snapshots.append((frame, sys.getrefcount(names) > 3))
         frames[frame] = names
     try:
         yield UserNumbers(frames)
     finally:
         # Before Python 3.13, `f_locals` is a copy. It must be written back, and would keep the batch of this step alive.
         for frame, is_in_use in snapshots:
-            if writes:
+            if writes or frame.f_trace is not None:  # otherwise a trace function would write back the emptied dict
                 ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
             if not is_in_use:
                 for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
