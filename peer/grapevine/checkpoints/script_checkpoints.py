@@ -121,6 +121,11 @@ def files_in(folder: Path) -> list[Path]:
     return sorted(found, reverse=True)
 
 
+def has_checkpoints(folder: Path) -> bool:
+    """Return whether a folder has checkpoints of any engine."""
+    return bool(files_in(folder)) or any(folder.glob("peer-*/*.safetensors"))
+
+
 # reading
 
 

@@ -101,7 +101,7 @@ def clock() -> float:
                 break  # all peers stop after the same step
         ```
     """
-    return time.time() if _active is None else _active.clock.read(sys._getframe(1))
+    return time.time() if _active is None else (_active.context.skip_clock or _active.clock).read(sys._getframe(1))
 
 
 class Cluster:

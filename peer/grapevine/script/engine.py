@@ -5,13 +5,16 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from torch.optim.optimizer import Optimizer
 
+from grapevine.checkpoints.script_checkpoints import has_checkpoints
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.recovery.skip_clock import SkipClock
 from grapevine.script.recovery.sources import SourceDigests
 from grapevine.script.state.constants import record_constants
 from grapevine.script.state.scope import JoinScope
@@ -42,6 +45,7 @@ class ScriptContext:
     optimizers: list[Optimizer] | None = None
     scope: JoinScope | None = None
     sources: SourceDigests | None = None
+    skip_clock: SkipClock | None = None
     num_cores: int = 0
     began_at: float = field(default_factory=time.monotonic)
     start_seconds: float = 0.0
@@ -63,6 +67,13 @@ class ScriptContext:
         if self.request.is_gossip:  # its peers have no link to each other before the first step
             return int(self.request.options.get("seed", 0))
         return self.daemon.join().seed if self.request.seed is None else self.request.seed
+
+    def pausing_time_limits(self, is_skipping: Callable[[], bool]) -> AbstractContextManager[None]:
+        """Keep skipped steps out of the script's time limits inside a `with` block, if it resumes from a checkpoint."""
+        if self.request.checkpoint is None or not has_checkpoints(Path(self.request.checkpoint)):
+            return nullcontext()
+        self.skip_clock = SkipClock(is_skipping)
+        return self.skip_clock.active()
 
     def begin_training(self) -> None:
         """Prepare the first step. Each engine calls this."""

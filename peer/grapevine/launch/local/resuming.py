@@ -47,7 +47,7 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
 
 def _check_gossip_command(request: ClusterRequest, folder: Path, words: Sequence[str]) -> None:
     """Raise ConfigError if the script or its arguments have changed since the checkpoints in a folder."""
-    if request.resumes_changed or not any(folder.glob("peer-*/*.safetensors")):
+    if request.resumes_changed or not files.has_checkpoints(folder):
         return
     if (saved := recorded_command(folder, words)) is None or not (changes := files.changes(saved, words)):
         return

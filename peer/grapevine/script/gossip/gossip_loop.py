@@ -94,6 +94,7 @@ class GossipLoop(Engine):
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
+        self._patches.enter_context(self._context.pausing_time_limits(self._is_behind))
         self._patches.enter_context(self._reads.active())
         if self._sites:
             self._patches.enter_context(self._sites.first_inputs.counted())

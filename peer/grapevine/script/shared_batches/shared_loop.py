@@ -125,6 +125,7 @@ class SplitLoop(Engine):
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
+        self._patches.enter_context(self._context.pausing_time_limits(lambda: self.catch_up.is_skipping))
         self._patches.enter_context(self.catch_up.files.active())
         self._patches.enter_context(seen_reads(self._metrics))
 
