@@ -117,10 +117,14 @@ class CallCheckpoints:
             raise OSError(errno.EIO, "some log entries were lost, because the temporary folder was full or unusable")
         return batch
 
-    async def finish(self, member: Member) -> None:
-        """Wait until the last checkpoint is on the disk, and record whether the script has ended its job."""
+    async def finish(self) -> None:
+        """Wait until the last checkpoint is on the disk."""
         await self._saver.finish()
+
+    async def record_job_end(self, member: Member) -> None:
+        """Mark the last checkpoint if the script may have ended at its time limit."""
         if member.has_agreed_on(JOB_ENDED):
+            await self.finish()
             await asyncio.to_thread(files.end_job, self._saver.folder)
 
 

@@ -37,7 +37,6 @@ from grapevine.protocols.shared_calls.log import TAIL_BYTES, ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import ScriptTotals
 from grapevine.protocols.shared_calls.replica import LogReplica
-from grapevine.protocols.shared_calls.shared_values import JOB_ENDED
 from grapevine.security.keyring import find_keyring, is_loopback
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
@@ -121,9 +120,11 @@ class Session:
         async def leave(has_ended: bool) -> None:
             await self._wait_for_other_loops(number)
             self._is_complete |= loop.is_complete and not number
-            if calling.checkpoints is not None and (has_ended or calling.member.has_agreed_on(JOB_ENDED)):
-                await calling.checkpoints.finish(calling.member)
+            if calling.checkpoints is not None:
+                await calling.checkpoints.record_job_end(calling.member)
             if has_ended:
+                if calling.checkpoints is not None:
+                    await calling.checkpoints.finish()
                 if loop.checkpoints is not None:
                     await loop.checkpoints.saver.finish()
                 await loop.stepping.wait_until_needless()
