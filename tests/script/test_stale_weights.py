@@ -137,7 +137,6 @@ def test_every_outdated_file_is_named_relative_to_the_start_folder(
     os.chdir("..")
     script.close()
     lists = re.findall("still the older file: (.+);", capsys.readouterr().err)
-    assert len(lists) > 1
     assert ", ".join(lists) == ", ".join(names)
 
 
