@@ -396,12 +396,8 @@ class JoiningWithState(Joining):
                 if snapshot is None or (owner is not None and snapshot.round != start.round):
                     return  # the owner has not loaded it yet
                 await self._snapshots.restore(snapshot)
-                if (
-                    owner is not None
-                    and (self._config.task, self._config.partition) == (SCRIPT, "own")
-                    and self._checkpoints.found
-                ):
-                    self._snapshots.restore_script(await self._checkpoints.read(self._checkpoints.found[-1].round))
+                if owner is not None:
+                    await self._restore_site(is_late=False)
             except BadSnapshot as error:
                 message = f"peer {self._peer}: the checkpoint of round {start.round} {error}"
                 raise Fatal(ExitCode.CONFIG, message) from None
@@ -446,6 +442,12 @@ class JoiningWithState(Joining):
                 self._refusal = f"the state of peer {j} {error}"
         return False
 
+    async def _restore_site(self, *, is_late: bool) -> None:
+        """Add a site's private state from its newest checkpoint to the state of another site. Raises BadSnapshot."""
+        if (self._config.task, self._config.partition) == (SCRIPT, "own") and self._checkpoints.found:
+            own = await self._checkpoints.read(self._checkpoints.found[-1].round)
+            self._snapshots.restore_script(own, is_late=is_late)
+
     async def _receive(self, peer: int) -> Snapshot | None:
         """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""
         try:
@@ -468,6 +470,9 @@ class JoiningWithState(Joining):
             except BadSnapshot as error:
                 self._refusal = f"the state of peer {j} {error}"
                 continue
+            if all(each.samples_clock <= snapshot.samples_clock for each in self._checkpoints.found):
+                with suppress(BadSnapshot):  # it can join without its history
+                    await self._restore_site(is_late=True)
             self._control.announce(State.READY, start_clock=record.start_clock)
             self.is_late = True
             self.resumed = f"round {snapshot.round} with the model of peer {j}"

@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 from torch import Tensor
 
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
-from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, unpack
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree, unpack, unpack_tree
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
@@ -250,13 +250,20 @@ class Snapshots:
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 
-    def restore_script(self, snapshot: Snapshot) -> None:
-        """Load only the script's private state, which other sites never send, from an older local checkpoint."""
+    def restore_script(self, snapshot: Snapshot, *, is_late: bool = False) -> None:
+        """Load only the script's private state, which other sites never send, from an older local checkpoint.
+
+        Args:
+            is_late: Whether the others have trained on. The optimizers and their schedules are then outdated, and left out.
+        """
         saved = ScriptOptimizer("")
         try:
             saved.load_state_dict(dict(snapshot.optimizer))
         except ValueError as error:
             raise BadSnapshot(f"can't be used: {error}") from None
+        if is_late and saved.state is not None:
+            parts = unpack_tree(saved.state.numpy().tobytes())
+            saved.state = pack_tree({name: parts[name] for name in ("reads", "inventory") if name in parts})
         self._optimizer.state, self._optimizer.steps = saved.state, saved.steps
 
     def _load(

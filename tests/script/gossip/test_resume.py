@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 
 import pytest
 
 from grapevine.system.exit_codes import ExitCode
+from tests.ports import free_address
 from tests.script.gossip.runs import QUIET
-from tests.script.machines import Start
+from tests.script.machines import PATIENCE_SECONDS, Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -51,3 +53,28 @@ def test_a_longer_run_needs_resume_changed_and_repeats_the_history(
     assert len(before) == 5
     assert after[:-1] == before, second
     assert "warning" not in second
+
+
+@pytest.mark.parametrize("algorithm", ["ring-all-reduce", pytest.param("dpsgd", marks=pytest.mark.nightly)])
+def test_a_site_that_rejoins_has_the_history_of_its_checkpoint(algorithm: str, machine: Start, tmp_path: Path) -> None:
+    script = SCRIPT.replace("sys, torch", "sys, time, torch").replace(
+        "model.zero_grad()", "model.zero_grad(); time.sleep(0.02)"
+    )
+    words = f"--join {free_address()} --peers 2 --partition own --algorithm {algorithm} --checkpoint saved"
+    run, sites = ("run", *QUIET, *words.split(), "--checkpoint-every", "0.1", "train.py", "0"), []
+    for name in "ab":
+        (folder := tmp_path / name).mkdir()
+        (folder / "train.py").write_text(script.replace("bias], 3", "bias], 100_000"))
+        sites.append(machine(*run, folder=folder))
+        sites[-1].wait_for("grapevine: ")
+    before = [sites[1].wait_for(f"^epoch {epoch} .*\n") for epoch in range(2)]
+    older, newer, deadline = set(folder.rglob("*.safetensors")), set[Path](), time.monotonic() + PATIENCE_SECONDS
+    while len(newer := newer | set(folder.rglob("*.safetensors")) - older) < 2:
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    sites[1].kill()
+    sites[0].wait_for_more("^epoch", 2)
+    again = machine(*run, folder=folder)
+    assert [again.wait_for(f"^epoch {epoch} .*\n") for epoch in range(2)] == before, again.output
+    again.wait_for("^epoch", count=sites[0].output.count("epoch") + 2)
+    assert "could not be restored" not in again.output
