@@ -64,6 +64,8 @@ class CommonOptimizer(ScriptOptimizer):
         # Reject a state that would make the script waste its batches on replaying old gradients.
         if entries and step < self.made <= entries[-1].key[0]:
             raise ValueError("its script is behind this one")
+        if self.is_new and saved.get("state") is None:  # a site keeps the private state that its script has yet to load
+            saved = saved | {"state": self.state}
         super().load_state_dict(saved)
         self.moments, self._log.frozen_at = moments, frozen_at
         self.begin((step, index), entries)
