@@ -143,7 +143,7 @@ CLUSTERS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(k, marks=pytest.mark.nightly) for k in (1, 2, 3))])
 @pytest.mark.parametrize("options", CLUSTERS, ids=lambda options: "-".join(map(str, options.values())))
 def test_random_delays_keep_the_mean_and_reach_consensus(options: dict[str, Any], seed: int) -> None:
     run = SlowEdges(random_delays(seed), **{"peers": 8, "max_rounds": 80, "seed": seed, **options})
