@@ -17,7 +17,7 @@ from tests.ports import free_address
 from tests.script.conformance import train
 from tests.script.machines import PATIENCE_SECONDS, Machine, Start, machines
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.filterwarnings("ignore:.*torch.jit")]
+pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 
 Results = dict[str, Any]
 ENGINES: Final = {
@@ -62,7 +62,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
     with machines(folder := tmp_path_factory.mktemp("plain")) as start:
         start(train.__file__).finish()
     results = results_in(folder)
-    assert (np.argmin(results["validation history"]), results["steps"]) == (1, 80)
+    assert (int(np.argmin(results["validation history"])), results["steps"]) == (1, 80)
     return results
 
 
@@ -74,6 +74,13 @@ def start_in(folder: Path, machine: Start, options: str, pace: Path) -> Machine:
     return machine(*words, folder=folder, PACE=str(pace), TEST_REAL_PLANNER="1")
 
 
+def test_the_comparison_finds_each_kind_of_damage() -> None:
+    expected = {name: [1.0, 2.0] for name in ("equal", "lost", "emptied", "changed", "not finite")}
+    found = {"equal": [1.0, 2.0], "emptied": [], "changed": [1.0, 2.2], "not finite": [1.0, np.nan], "added": [1.0]}
+    assert differences(found, expected, 0.05).keys() == {"lost", "emptied", "changed", "not finite", "added"}
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_resumed_run(engine: str, machine: Start, expected: Results, tmp_path: Path) -> None:
     folder, options = tmp_path / "run", f"{ENGINES[engine]} --local 2 --checkpoint saved --checkpoint-every 0.1"
@@ -91,6 +98,7 @@ def test_a_resumed_run(engine: str, machine: Start, expected: Results, tmp_path:
     assert not wrong, f"{output}\n{wrong}"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("engine", ["default", "loader", "ring", "dpsgd"])
 def test_a_late_peer(engine: str, machine: Start, expected: Results, tmp_path: Path) -> None:
     """Files are not sent between hosts. So the late peer may lack those of the epochs that it skipped, but must have no wrong ones."""
