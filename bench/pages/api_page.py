@@ -23,7 +23,7 @@ HEADER: Final = """\
 your own [algorithm](#algorithms) or [topology](#topologies). The examples for training loops continue the example of `join`."""
 #: The title, the module and the names of each section. No names means the module's `__all__`, with the base classes first.
 SECTIONS: Final = (
-    ("Training loops", "grapevine", ("join", "part", "clock", "Cluster", "ClusterError")),
+    ("Training loops", "grapevine", ("join", "part", "clock", "register_state", "Cluster", "ClusterError")),
     ("Tasks", "grapevine", ("Task",)),
     ("Algorithms", "grapevine.algorithms", ()),
     ("Topologies", "grapevine.topology", ("Topology", "TopologyError")),

@@ -1,8 +1,8 @@
 """Grapevine: fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines.
 
 `join` connects a training loop to a cluster. It returns a `Cluster` or raises `ClusterError`. `part` shards a batch that does not come
-from a DataLoader, and `clock` returns the same time on all peers. `Task` describes a model for Grapevine's own training loop.
-See docs/reference/api.md.
+from a DataLoader, and `clock` returns the same time on all peers. `register_state` adds an object to the training state.
+`Task` describes a model for Grapevine's own training loop. See docs/reference/api.md.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from grapevine.system.version import __version__
 
 former_names.install("grapevine")
 
-__all__ = ["Cluster", "ClusterError", "Task", "__version__", "clock", "join", "part"]
+__all__ = ["Cluster", "ClusterError", "Task", "__version__", "clock", "join", "part", "register_state"]
 
 if TYPE_CHECKING:
     from grapevine.script.cluster import Cluster as Cluster
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from grapevine.script.cluster import part as part
     from grapevine.script.daemon_connection import ClusterError as ClusterError
     from grapevine.script.own_loop import join as join
+    from grapevine.script.recovery.registered import register_state as register_state
     from grapevine.training.task import Task as Task
 
 
@@ -41,6 +42,10 @@ def __getattr__(name: str) -> Any:
             from grapevine.script import cluster
 
             return getattr(cluster, name)
+        if name == "register_state":
+            from grapevine.script.recovery.registered import register_state
+
+            return register_state
         if name == "Task":
             from grapevine.training.task import Task
 

@@ -8,6 +8,7 @@ from torch import nn
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.devices import transfers
 from grapevine.script.loader.random_order import StepRandom
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
 from grapevine.training.task import seeded
 from tests.devices import fake
@@ -21,7 +22,7 @@ def draw() -> float:
 
 
 def check_a_state_contains_the_generator_of_the_device() -> None:
-    training = TrainingObjects([], [nn.Linear(2, 2, device=DEVICE)], [])
+    training = TrainingObjects([], [nn.Linear(2, 2, device=DEVICE)], [], Inventory())
     packed, expected = pack_tree(read_state(training, is_final=False)), draw()
     restore_state(training, unpack_tree(packed.numpy().tobytes()))
     assert draw() == expected

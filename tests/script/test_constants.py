@@ -14,6 +14,7 @@ from torch.optim import AdamW
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.recovery import state as of_calls
 from grapevine.script.state import training_state as of_loader
 from grapevine.script.state.constants import ROW, checksum, forget_constants, record_constants
@@ -48,14 +49,18 @@ class Lora:
 
     def read(self) -> bytes:
         if self.split == "calls":
-            state = of_calls.read_state(of_calls.TrainingObjects([self.optimizer], [self.model], []), is_final=False)
+            state = of_calls.read_state(
+                of_calls.TrainingObjects([self.optimizer], [self.model], [], Inventory()), is_final=False
+            )
         else:
             state = of_loader.read_state([self.optimizer], [], ModelBuffers())
         return pack_tree(state).numpy().tobytes()
 
     def restore(self, packed: bytes) -> None:
         if self.split == "calls":
-            of_calls.restore_state(of_calls.TrainingObjects([self.optimizer], [self.model], []), unpack_tree(packed))
+            of_calls.restore_state(
+                of_calls.TrainingObjects([self.optimizer], [self.model], [], Inventory()), unpack_tree(packed)
+            )
         else:
             of_loader.restore_state(unpack_tree(packed), [self.optimizer], [], ModelBuffers())
 

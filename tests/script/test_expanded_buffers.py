@@ -11,6 +11,7 @@ from torch.optim import SGD
 
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.devices.transfers import copy_from_host, copy_to_host, overwrite, pairs_of
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.recovery import state as of_calls
 from grapevine.script.state import training_state
 from grapevine.script.state.model_buffers import ModelBuffers
@@ -19,7 +20,7 @@ Load = Callable[[], object]
 
 
 def save_calls(model: nn.Module) -> Load:
-    training = of_calls.TrainingObjects([SGD(model.parameters())], [model], [])
+    training = of_calls.TrainingObjects([SGD(model.parameters())], [model], [], Inventory())
     saved = pack_tree(of_calls.read_state(training, is_final=True)).numpy().tobytes()
     return lambda: of_calls.restore_state(training, unpack_tree(saved))
 

@@ -14,12 +14,12 @@ from torch import nn
 import grapevine
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.shared_batches.best_model import scores_and_copies
+from grapevine.script.loader.position import ShardPosition
+from grapevine.script.recovery.inventory import Inventory, Trained
 from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
 from grapevine.script.state import training_state
 from grapevine.script.state.model_buffers import ModelBuffers
 from grapevine.script.state.scope import JoinScope
-from grapevine.script.state.variables import small_tensors
 from grapevine.script.state.weights import exported
 from tests.ports import free_address
 from tests.script.machines import Start
@@ -42,19 +42,22 @@ def packed(state: Any) -> bytes:
 def test_no_state_contains_unrelated_tensors() -> None:
     model, other = network(), network(SECRET)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    held = [nn.Sequential(model, other), copy.deepcopy(other.state_dict()), torch.tensor(SECRET)]
+    held: list[Any] = [nn.Sequential(model, other), copy.deepcopy(other.state_dict()), torch.tensor(SECRET)]
     scope = JoinScope([model], [optimizer])
-    with scope.active(), scope.tracking_followers():
+    inventory, data, probe = Inventory(), torch.full((4,), SECRET), torch.zeros(3)
+    inventory.shard = lambda: ShardPosition(1, 1, 8, 0)
+    with scope.active(), scope.tracking_followers(), scope.keeping_results_private():
+        inventory.begin()
+        held.append([torch.ones(1), data[1:], next(other.children())(probe)])
         held += [network(SECRET), other.state_dict(), [*model.parameters(), *other.parameters()]]
         best_loss = torch.tensor(0.5)
         optimizer.step()
-        variables = [*small_tensors().values()]
-        assert any(each is best_loss for each in variables)
+        variables = inventory.read(Trained([optimizer]))
+        assert any(each.data_ptr() == best_loss.data_ptr() for each in variables["tensors"])
         assert exported(model.parameters(), 1)["names"].keys() == model.state_dict().keys()
         for state in (
             variables,
-            scores_and_copies([optimizer]),
-            read_state(TrainingObjects([optimizer], [model], []), is_final=False),
+            read_state(TrainingObjects([optimizer], [model], [], inventory), is_final=False),
             training_state.read_state([optimizer], [], ModelBuffers()),
         ):
             assert torch.tensor(SECRET).numpy().tobytes() not in packed(state)
@@ -63,7 +66,7 @@ def test_no_state_contains_unrelated_tensors() -> None:
 def test_a_state_restores_followers_but_no_unrelated_model() -> None:
     model, another = network(), network(1.0)
     ema, optimizer = copy.deepcopy(model), torch.optim.SGD(model.parameters(), 0.1)
-    training, scope = TrainingObjects([optimizer], [model], []), JoinScope([model], [optimizer])
+    training, scope = TrainingObjects([optimizer], [model], [], Inventory()), JoinScope([model], [optimizer])
     with scope.active(), scope.tracking_followers():
         best = copy.deepcopy(model)
         optimizer.step()

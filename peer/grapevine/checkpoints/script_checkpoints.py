@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 #: The version of the file format. Increase it with any change to the header, `LogEntry`, `SharedValue`, the names and data of entries, or
 #: the state. Format 1 lacks the log entries for reads, and the variables in the state. In formats 1 and 2, the messages are JSON and
 #: include the whole log. Since format 3, they are only the `SharedValue` messages.
-FORMAT: Final = 3
+#: Format 4 has the inventory in its state (script/recovery/inventory.py); earlier ones identify models by their shapes.
+FORMAT: Final = 4
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"

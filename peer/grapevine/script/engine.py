@@ -15,6 +15,7 @@ from grapevine.checkpoints.script_checkpoints import has_checkpoints
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.recovery.skip_clock import SkipClock
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.recovery.sources import SourceDigests
 from grapevine.script.state.constants import record_constants
 from grapevine.script.state.scope import JoinScope
@@ -36,6 +37,7 @@ class ScriptContext:
         builds_same_models: Whether all peers build equal models, so that frozen weights need no copy.
         is_alone: Whether the script has left the cluster because of an unsupported device.
         on_first_step: Called when training begins.
+        inventory: The training state outside the optimizers.
     """
 
     daemon: DaemonConnection
@@ -52,6 +54,7 @@ class ScriptContext:
     builds_same_models: bool = False
     is_alone: bool = False
     on_first_step: Callable[[], object] = lambda: None
+    inventory: Inventory = field(default_factory=Inventory)
 
     @property
     def is_whole_process(self) -> bool:
@@ -80,6 +83,8 @@ class ScriptContext:
         self.on_first_step()
         if self.builds_same_models:
             record_constants()
+        self.inventory.accepts_changes = self.request.resumes_changed
+        self.inventory.begin(copies_frozen=not (self.builds_same_models or self.request.is_gossip))
 
 
 class Engine(ABC):

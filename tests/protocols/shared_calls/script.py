@@ -15,6 +15,7 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, join, split
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, run_forward
 from grapevine.script.shared_calls.communicator import Communicator
@@ -134,7 +135,7 @@ class Script:
     refused: the training calls that it can't divide."""
 
     def __init__(self, job: Job, communicator: Communicator, sleep: Callable[[float], object]) -> None:
-        self.job, self.communicator, self.forward = job, communicator, FastForward(communicator)
+        self.job, self.communicator, self.forward = job, communicator, FastForward(communicator, Inventory())
         self.optimizer = Optimizer(job.size)
         self.figures: list[tuple[str, int, float]] = []
         self.slowness = 1.0

@@ -42,9 +42,9 @@ from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, LogRecord, k
 from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.protocols.shared_calls.routes import role_of
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
 from grapevine.script.shared_calls.recovery import fast_forward
-from grapevine.script.state import variables
 from tests.protocols.shared_calls.script import ROWS, Job, Script, read_state, restore_state
 
 #: An all-reduce fails after so many seconds.
@@ -134,8 +134,8 @@ class Simulation(io.TextIOBase):
             stack.enter_context(patch("tempfile.tempdir", folder))
             stack.enter_context(patch("time.monotonic", lambda: self.now))
             stack.enter_context(patch.multiple(fast_forward, read_state=read_state, restore_state=restore_state))
-            for module in (fast_forward, variables):  # the search would find the tensors of all machines
-                stack.enter_context(patch.object(module, "small_tensors", dict))
+            # It would find the tensors of all machines.
+            stack.enter_context(patch.object(Inventory, "begin_replay", lambda _: None))
             stack.enter_context(redirect_stderr(self))
             stack.enter_context(torch.enable_grad())  # greenlets share this mode, and leave `no_grad` in any order
             yield

@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import AveragedModel
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_batches.shared_loop import MAX_LATE
 from grapevine.script.state.optimizer_state import StateError
 from grapevine.script.step_gradients.hooks import Gradients
@@ -85,6 +86,7 @@ def test_a_machine_that_joins_late_continues_in_the_same_way(
 @pytest.mark.parametrize("other_size", [1, 300])
 def test_a_machine_that_joins_late_copies_the_mean_of_earlier_weights(other_size: int) -> None:
     other = torch.nn.Linear(other_size, other_size)  # a large one stays out of the state
+    (inventory := Inventory()).begin()
 
     def train(num_steps: int) -> tuple[Training, AveragedModel]:
         training = Training(partial(SGD, lr=0.1))
@@ -95,13 +97,13 @@ def test_a_machine_that_joins_late_copies_the_mean_of_earlier_weights(other_size
         return training, mean
 
     member, mean = train(5)
-    member.gradients.is_whole_process = True
     expected = copy.deepcopy(mean.state_dict())
-    state = copy.deepcopy(member.gradients.state())
-    assert other_size == 1 or other.weight.shape not in [getattr(each, "shape", None) for each in state["untrained"]]
+    state = copy.deepcopy(inventory.read(member.gradients.trained, is_final=True))
+    shapes = [getattr(each, "shape", None) for model in state["models"] for each in model["weights"].values()]
+    assert other_size == 1 or other.weight.shape not in shapes
     del member, mean
     joining, mean = train(2)
-    joining.gradients.restore(state)
+    inventory.restore_models(state, joining.gradients.trained)
     for name, value in mean.state_dict().items():
         torch.testing.assert_close(value, expected[name], rtol=0, atol=0)
 

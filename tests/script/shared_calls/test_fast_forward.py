@@ -16,9 +16,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.messages import LogEntry, Position, ShardingPlan
+from grapevine.script.recovery.references import follow
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.hooks import TorchHooks
-from grapevine.script.shared_calls.recovery import fast_forward, state
+from grapevine.script.shared_calls.recovery import fast_forward
 from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.tensors.trees import flatten_tree
 from tests.script.shared_calls.imagined import Imagined
@@ -205,7 +206,7 @@ def test_a_resumed_script_has_the_result_of_python(way: str, is_sharded: bool) -
     torch.testing.assert_close(resume(way, is_sharded=is_sharded), train(way), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("function", [flatten_tree, state._names])
+@pytest.mark.parametrize("function", [flatten_tree, follow])
 def test_arguments_are_freed_without_a_garbage_collection(function: Callable[[Any], object]) -> None:
     def call() -> weakref.ref[Tensor]:
         batch = torch.zeros(1)

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 import torch
 
+from grapevine.script.recovery.inventory import Inventory
+from grapevine.script.recovery.references import walk
 from grapevine.script.shared_calls.recovery.legacy_read_keys import legacy_key
 from grapevine.script.state.read_keys import read_key
-from grapevine.script.state.variables import Variables, small_tensors
 
 READS = """
 import contextlib, logging
@@ -99,10 +100,9 @@ def train():
 
 @pytest.mark.parametrize("path", ["train/metrics", "train/alias", "train/each", "train.<locals>.<listcomp>/each"])
 def test_a_variable_is_restored_by_any_path(path: str) -> None:
-    variables = Variables()
     script: dict[str, Any] = {
         "__name__": "script",
-        "step": lambda: variables.restore({f"script:{path}/best": torch.ones(())}),
+        "step": lambda: Inventory().restore_older({f"script:{path}/best": torch.ones(())}),
     }
     exec(VARIABLES, script)
     assert script["best"] == 1
@@ -111,7 +111,7 @@ def test_a_variable_is_restored_by_any_path(path: str) -> None:
 def test_the_variables_of_a_comprehension_belong_to_its_function() -> None:
     script: dict[str, Any] = {
         "__name__": "script",
-        "step": lambda: "script:train/each" in small_tensors(),
+        "step": lambda: "script:train/each" in {each.path for each in walk()},
         "torch": torch,
     }
     exec("def train(): return [step() for each in torch.zeros(1)]\nresult = train()", script)

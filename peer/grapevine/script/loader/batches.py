@@ -37,7 +37,7 @@ from grapevine.script.loader.passes import (
     read_batch,
 )
 from grapevine.script.loader.placeholders import is_cycled, placeholder_batches, request_placeholder
-from grapevine.script.loader.position import DataPosition, PassPosition, Phase, has_used
+from grapevine.script.loader.position import DataPosition, PassPosition, Phase, ShardPosition, has_used
 from grapevine.script.loader.random_order import OrderState, StepRandom, has_drawn
 from grapevine.script.loader.step_samples import StepSamples
 from grapevine.script.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
@@ -243,6 +243,10 @@ class Batches:
             order=self._order.state,
             digest=0 if self._are_whole else self.digest,
         )
+
+    def shard(self) -> ShardPosition:
+        steps = self._steps
+        return ShardPosition(steps.next_number - steps.num_unused, steps.next_number, steps.weight, self.own_seed)
 
     def skip_to(self, target: DataPosition, num_samples: int) -> None:
         """Replace the training batches before a position by placeholders with `num_samples` samples."""

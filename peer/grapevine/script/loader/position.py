@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 from torch import Tensor
 
@@ -14,6 +14,22 @@ class Phase(Enum):
     BEFORE_STEP = auto()  # it computes the gradient of a training batch
     AFTER_STEP = auto()  # it may still use this batch
     EVALUATION = auto()  # its epoch has ended, or it has called `eval()` or read another loader
+
+
+class ShardPosition(NamedTuple):
+    """Identifies the shard that a script holds in its variables.
+
+    Attributes:
+        num_used: How many training batches the steps have used.
+        num_received: How many the script has received. It may read ahead.
+        size: The number of this peer's samples in the last step; 0 for a placeholder.
+        own_seed: Differs between the peers.
+    """
+
+    num_used: int
+    num_received: int
+    size: float
+    own_seed: int
 
 
 class PassPosition(TypedDict):

@@ -20,6 +20,7 @@ class StepSamples:
         batches_per_step: The number of accumulated batches. None until the script has run two steps.
         num_samples: The number of samples that this peer has computed.
         num_whole: The global batch size of the last step, or 0 if unknown.
+        weight: The result of the last call of `finish`.
         digest: Identifies the samples of the last batch.
         num_repeated: The number of consecutive steps that reused the same full batches.
         counts_on: Whether gradient accumulation continues across epochs.
@@ -29,7 +30,7 @@ class StepSamples:
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
         self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
-        self._weight = 1.0
+        self.weight = 1.0
         self.counts_on = self._has_used_part = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
@@ -83,7 +84,7 @@ class StepSamples:
             self.latest = self._learn_passes()
         if used := self._take_used():
             divided = [batch for batch in used if batch.is_divided]
-            self._weight = float(sum(batch.num_own for batch in divided or used))
+            self.weight = float(sum(batch.num_own for batch in divided or used))
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
             shards = [batch for batch in divided if isinstance(batch.origin, Pass)]
@@ -93,7 +94,7 @@ class StepSamples:
         self._learn_steps(len(used))
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
-        return self._weight
+        return self.weight
 
     def _forget_evaluations(self) -> None:
         """Remove the batches of evaluations that ended before the last batch came."""

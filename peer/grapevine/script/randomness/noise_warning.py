@@ -26,7 +26,7 @@ from grapevine.script.global_hooks import (
 )
 from grapevine.script.patching import Method, patched
 from grapevine.script.randomness.global_generators import GlobalGenerators, comparable
-from grapevine.script.state.heap import all_referents
+from grapevine.script.state.heap import referred_instances_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import outside_transforms
@@ -105,7 +105,7 @@ class NoiseWarning:
         """Find the optimizers and generators of the script. The garbage collector lists only the objects that refer to a generator."""
         variables = (each for frame, _ in traceback.walk_stack(sys._getframe(1)) for each in frame.f_locals.values())
         kinds, found = (Optimizer, torch.Generator, numpy.random.BitGenerator), {}
-        for each in chain(variables, all_referents()):
+        for each in chain(variables, referred_instances_of(*kinds)):
             if issubclass(type(each), kinds):
                 found[id(each)] = each
         self._optimizers.update(each for each in found.values() if "param_groups" in getattr(each, "__dict__", ()))

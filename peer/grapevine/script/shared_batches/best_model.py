@@ -4,57 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import wraps
-from itertools import accumulate
 from pathlib import Path
-from typing import Any, Final
-
-from torch import Tensor
-from torch.optim import Optimizer
+from typing import Any
 
 from grapevine.channel.events import FilesWithWrongWeights, emit
-from grapevine.script.devices.transfers import overwrite
 from grapevine.script.file_access.earlier_files import EarlierFiles
 from grapevine.script.file_access.functions import DELETE, SAVE_ARGUMENTS, by_position, is_binary, replaced
 from grapevine.script.file_access.kept_files import KeptFiles
 from grapevine.script.file_access.redirection import absolute_path
 from grapevine.script.patching import Method
-from grapevine.script.state.optimizer_state import parameters_of
-from grapevine.script.state.variables import reachable_tensors
-
-#: A score can be an element of a tensor with this many metrics.
-MAX_SCORES: Final = 16
-
-
-def scores_and_copies(optimizers: Sequence[Optimizer]) -> dict[str, Tensor]:
-    """Return the scalar tensors in the script's variables, and its dicts and lists with a copy of the weights, by their paths."""
-    models = [{each.shape for each in parameters_of(optimizer)} for optimizer in optimizers]
-    containers: dict[int, tuple[Any, dict[str, Tensor]]] = {}
-    for path, tensor, owner in reachable_tensors():
-        containers.setdefault(id(owner), (owner, {}))[1][path] = tensor
-    found: dict[str, Tensor] = {}
-    for owner, tensors in containers.values():
-        shapes = {each.shape for each in tensors.values()}
-        has_only_tensors = isinstance(owner, dict | list) and len(owner) == len(tensors)
-        is_copy = has_only_tensors and any(model <= shapes for model in models)
-        found |= {path: each.detach() for path, each in tensors.items() if is_copy or _is_score(each)}
-    return found
-
-
-def restore_variables(saved: Mapping[str, Tensor]) -> None:
-    """Copy the result of `scores_and_copies` into the variables of this script."""
-    paths = {start for path in saved for start in accumulate(path.split("/"), "{}/{}".format)}
-    for path, tensor, _ in reachable_tensors(paths):
-        if (value := saved.get(path)) is not None and (value.shape, value.dtype) == (tensor.shape, tensor.dtype):
-            overwrite(tensor, value)
-
-
-def _is_score(tensor: Tensor) -> bool:
-    """Return whether this is a single number, and neither a label nor a view of the data."""
-    is_number = tensor.dim() == 0 or (tensor.shape == (1,) and tensor.is_floating_point())
-    return is_number and tensor.untyped_storage().nbytes() <= MAX_SCORES * tensor.nbytes
 
 
 class ModelFiles(KeptFiles):

@@ -19,7 +19,8 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.batches import Batches
 from grapevine.script.recovery.counters import SavedCounters
 from grapevine.script.recovery.step_reads import OTHER_RESULTS, StepReads
-from grapevine.script.shared_batches.best_model import ModelFiles, restore_variables, scores_and_copies
+from grapevine.script.recovery.inventory import Inventory
+from grapevine.script.shared_batches.best_model import ModelFiles
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.hooks import Gradients
@@ -55,7 +56,8 @@ class CatchUp:
         is_aligned: Whether the loop's step count matches that of the last received state.
     """
 
-    def __init__(self, gradients: Gradients, batches: Batches) -> None:
+    def __init__(self, gradients: Gradients, batches: Batches, inventory: Inventory) -> None:
+        self.inventory, inventory.shard = inventory, batches.shard
         self.files = ModelFiles(
             lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)), lambda: self._num_sums
         )
@@ -104,21 +106,22 @@ class CatchUp:
             self._has_other_metrics = True
             print_warning(OTHER_RESULTS.format(reason))
 
-    def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
+    def state(self, num_sums: int, *, ends_step: bool, is_final: bool = False) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.
 
         Args:
             ends_step: Whether the script is still inside `optimizer.step()`. Otherwise its schedulers have stepped too.
+            is_final: Whether the script has ended.
         """
         return {
-            "groups": self._gradients.state(),
+            "groups": self._gradients.state()
+            | {"inventory": self.inventory.read(self._gradients.trained, is_final=is_final)},
             "steps": num_sums,
             "ends_step": ends_step,
             "data": self._batches.position(),
             "random": [self._batches.own_seed, random_state(self._gradients.accelerators())],
             "files": self.files.describe(),
             "metrics": self.metrics.state(),
-            "variables": scores_and_copies(self._gradients.optimizers),
             "counters": json.dumps(self.metrics.counters.save()),
             "start": self._start,
             "began_at": self._began_at,
@@ -158,6 +161,7 @@ class CatchUp:
             self._has_printed = True
             print_notice(SKIPPING.format(self._target) if self.is_aligned else self._no_skip_notice or OTHER_START)
         if self._target > num_sums:
+            self.inventory.begin_replay()
             # Many scripts fail on one sample, because of `squeeze()`. A peer that joins late gets such a shard anyway.
             self._batches.skip_to(state["data"], num_samples=2 if is_checkpoint else 1)
             with suppress(StateError):  # the script may create additional optimizers before that step
@@ -183,6 +187,7 @@ class CatchUp:
 
     def skip_sum(self, number: int, *, is_last: bool) -> None:
         """Load the state if it ends with this all-reduce. `is_last` is whether this is the last one before the optimizers step."""
+        self.inventory.see_step(self._target - number + (not self._state["ends_step"]))
         if number == self._target and self._state["ends_step"]:
             self._load(has_arrived=True)
         elif number > self._target and is_last:
@@ -192,18 +197,27 @@ class CatchUp:
         """Load the pending state. `has_arrived` is whether the script is exactly where it was saved. Raises ClusterError."""
         state, batches = self._state, self._batches
         self._end_skip()
+        saved, trained = state["groups"].get("inventory"), self._gradients.trained
         if self._skipped and self.is_aligned:
-            restore_variables(state["variables"])
+            if saved is None:
+                self.inventory.restore_older(state["variables"])
+            else:
+                self.inventory.restore_variables(saved, trained, is_exact=has_arrived or not state["ends_step"])
             self._counters = json.loads(state.get("counters", "null"))
             self.restore_counters()
+        elif saved is not None and saved["is_final"]:
+            self.inventory.restore_variables(saved, trained)
         try:
             self._gradients.restore(state["groups"])
+            if saved is not None:
+                self.inventory.restore_models(saved, trained)
         except StateError as error:
             if self._is_checkpoint:
                 raise DifferentRun("has a different model or optimizer").as_error(
                     ClusterError, ExitCode.CONFIG
                 ) from None
             raise ClusterError(str(error)) from None
+        self.inventory.end_replay()
         batches.end_skip(has_arrived=has_arrived)
         if not self._is_checkpoint:
             return

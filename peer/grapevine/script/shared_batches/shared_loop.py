@@ -95,7 +95,7 @@ class SplitLoop(Engine):
         batches.random.accelerators = gradients.accelerators
         gradients.ratio = ratio
         gradients.agreement = Agreement(self._batch_mark, print_warning)
-        self.catch_up = catch_up = CatchUp(gradients, batches)
+        self.catch_up = catch_up = CatchUp(gradients, batches, context.inventory)
         self._reporter = reporter = PaceReporter(daemon, batches, gradients, pace)
         self._sender = sender = StateSender(daemon, status, gradients, catch_up, pace)
         self._receiver = receiver = StateReceiver(daemon, status, batches, gradients, catch_up, pace, shards)
@@ -122,6 +122,7 @@ class SplitLoop(Engine):
             self.batches.min_samples = 2
         if (scope := join_scope()) is not None:  # so that older tensors stay out of the state
             self._patches.enter_context(scope.tracking_followers())
+            self._patches.enter_context(scope.keeping_results_private())
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())

@@ -71,14 +71,15 @@ class StateSender:
     def digest(self) -> int | None:
         """Return a hash of the training state, or None if the state can't be serialized."""
         with suppress(StateError, BadSnapshot):
-            return int.from_bytes(digest_tree([self._gradients.state(), self._status.num_all_reduces])[:6])
+            others = self._catch_up.inventory.weights(self._gradients.trained)
+            return int.from_bytes(digest_tree([self._gradients.state(), others, self._status.num_all_reduces])[:6])
         return None
 
-    def send(self, *, ends_step: bool = False) -> None:
+    def send(self, *, ends_step: bool = False, is_final: bool = False) -> None:
         """Write the state of the loop to a file, because another peer needs it."""
         self.must_save = False
         try:
-            packed = pack_tree(self._state(ends_step=ends_step))
+            packed = pack_tree(self._state(ends_step=ends_step, is_final=is_final))
         except (StateError, BadSnapshot) as error:
             sentence = str(error) if isinstance(error, StateError) else f"the training state {error}"
             print_notice(f"another peer can't join: {sentence}")
@@ -87,11 +88,11 @@ class StateSender:
 
     def send_final(self) -> None:
         print_notice("the training is complete; sending the final model to another peer")
-        self.send()
+        self.send(is_final=True)
 
-    def _state(self, *, ends_step: bool) -> dict[str, Any]:
+    def _state(self, *, ends_step: bool, is_final: bool = False) -> dict[str, Any]:
         """Return what another peer needs to continue the training. Raises StateError."""
-        return self._catch_up.state(self._status.num_all_reduces, ends_step=ends_step) | {
+        return self._catch_up.state(self._status.num_all_reduces, ends_step=ends_step, is_final=is_final) | {
             "counts": [self.num_run_steps, self._pace.num_missing]
         }
 

@@ -61,6 +61,7 @@ class CallLoop(Engine):
         group = HostGroup(context.folder, context.local_rank, request.num_loops, trusts_network=request.trusts_network)
         network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusts_network else None
         self._hooks = TorchHooks(self._connect, group, network)
+        self._hooks.inventory = context.inventory
         self.clock = CommonClock(self._hooks, self._agree_on_time)
         self.files = StaleWeightGuard(
             self._is_wrong, lambda: self._connect().start_fast_forward(), lambda: self._connect().position[0]

@@ -31,6 +31,7 @@ from grapevine.script.global_hooks import (
 )
 from grapevine.script.group_of_one import refuse_other_parallelism
 from grapevine.script.patching import Method, patched, replaced_code
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.calls.dispatch import ShardableCall, run_forward
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
 from grapevine.script.shared_calls.calls.logged import log
@@ -104,6 +105,7 @@ class TorchHooks:
         self, connect: Callable[[], Communicator], group: HostGroup, network: TrustedNetwork | None = None
     ) -> None:
         self.on_first_step: Callable[[], object] = lambda: None
+        self.inventory = Inventory()
         self.has_trained = False
         self.is_active = False
         self.skipping: BatchSkipper | None = None
@@ -141,7 +143,7 @@ class TorchHooks:
         if self._parts is None:
             communicator = self._connect()
             pending = PendingGradients(communicator, self._group, self._network, self._placeholders)
-            fast_forward = FastForward(communicator)
+            fast_forward = FastForward(communicator, self.inventory)
             self._parts = Parts(communicator, pending, fast_forward)
             fast_forward.before_load = self._end_fast_forward
             self._patches.callback(fast_forward.close_progress)

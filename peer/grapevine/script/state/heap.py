@@ -6,7 +6,8 @@ unrelated to the training; scope.py decides which ones may be sent or overwritte
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, compress, starmap
 from typing import Any
 
 from torch import nn
@@ -15,20 +16,34 @@ from torch.nn.parameter import is_lazy
 from grapevine.system.torch_internals import CHILDREN, own_children
 
 
+def _scan(source: Iterator[list[Any]], is_wanted: Callable[[int], bool]) -> list[Any]:
+    """Return the objects in a lazily made list whose class has a wanted id. `is_wanted` must be a function in C.
+
+    The collector also lists a tuple that another thread is still building, and that thread fails if it resumes while the tuple has a second
+    reference. So one call into C makes the list, filters it and empties it. It runs no bytecode, so no other thread gets the interpreter.
+    """
+    objects: list[Any] = []
+    fill, empty = map(objects.extend, source), starmap(objects.clear, [()])
+    return list(chain(fill, compress(objects, map(is_wanted, map(id, map(type, objects)))), empty))[1:-1]
+
+
+def _subclass_ids(classes: Iterable[type]) -> set[int]:
+    return {number for each in classes for number in (id(each), *_subclass_ids(type.__subclasses__(each)))}
+
+
 def instances_of(*classes: type) -> list[Any]:
     """Return all instances of these classes. This avoids `isinstance`, which could run the code of a proxy."""
-    return [each for each in gc.get_objects() if issubclass(type(each), classes)]
+    return _scan(starmap(gc.get_objects, [()]), _subclass_ids(classes).__contains__)
 
 
-def all_referents() -> Iterator[Any]:
-    """Yield all objects to which another one refers. This includes those that the collector does not list, such as generators of torch."""
-    for each in gc.get_objects():
-        yield from gc.get_referents(each)
+def referred_instances_of(*classes: type) -> list[Any]:
+    """Return the instances to which another object refers, also those that the collector does not list, such as torch's generators."""
+    return _scan(starmap(gc.get_referents, starmap(gc.get_objects, [()])), _subclass_ids(classes).__contains__)
 
 
 def referrers_of(*objects: object) -> list[Any]:
-    """Return the objects that refer directly to any of these."""
-    return gc.get_referrers(*objects) if objects else []
+    """Return the objects that refer directly to any of these, except tuples."""
+    return _scan(starmap(gc.get_referrers, [objects]), id(tuple).__ne__) if objects else []
 
 
 def all_modules() -> list[nn.Module]:
@@ -39,6 +54,6 @@ def all_modules() -> list[nn.Module]:
 def outermost_modules(*, with_lazy: bool = False) -> list[nn.Module]:
     """Return the modules that have no parent. `with_lazy` includes those with uninitialized parameters."""
     modules = all_modules()
-    children = {id(child) for module in modules for child in own_children(module).values()}
+    children = {id(child) for module in modules for child in [*own_children(module).values()]}
     roots = [module for module in modules if id(module) not in children]
     return [root for root in roots if with_lazy or not any(map(is_lazy, root.parameters()))]

@@ -70,7 +70,7 @@ class ModelBuffers:
 
 
 def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
-    """Return the weights that no optimizer trains but that the script may update in each step, such as an EMA or a target network.
+    """Return the weights outside the optimizers that a checkpoint of version 0.3 or earlier contains, in its order.
 
     If they are much larger than the trained model, as a pretrained network can be, only copies of the model are returned.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -26,7 +26,7 @@ from grapevine.script.patching import Method, patched
 from grapevine.script.state.constants import checksum, has_checksum
 from grapevine.script.state.heap import all_modules, instances_of, outermost_modules
 from grapevine.script.state.optimizer_state import parameters_of
-from grapevine.system.torch_internals import version_of
+from grapevine.system.torch_internals import tree_leaves, version_of
 
 
 class Selection(NamedTuple):
@@ -116,6 +116,30 @@ class JoinScope:
                     overwrite(tensor, original)
             self._originals.clear()
 
+    @contextmanager
+    def keeping_results_private(self) -> Iterator[None]:
+        """Call `record_results` for the unrelated models inside a `with` block, if the engine does not see forward passes itself."""
+        trained = {*map(id, self._trained()), *map(id, self._copies)}
+        unrelated = {
+            id(each) for each in all_modules() if (own := {*map(id, each.parameters())}) and own.isdisjoint(trained)
+        }
+
+        def recording(call: Method) -> Method:
+            def new(module: nn.Module, *args: Any, **options: Any) -> Any:
+                result = call(module, *args, **options)
+                if not torch.compiler.is_compiling() and id(module) in unrelated:
+                    arguments = [each for each in tree_leaves((args, options)) if isinstance(each, Tensor)]
+                    if not any(map(self.is_written, arguments)) and all(
+                        map(self.is_unrelated_weight, module.parameters())
+                    ):
+                        self.record_results((), tree_leaves(result))
+                return result
+
+            return new
+
+        with patched(nn.Module, "__call__", recording) if unrelated else nullcontext():
+            yield
+
     def record_tensors(self) -> None:
         """Record the tensors that exist before the training. They stay private unless it changes them."""
         trained = [each for each in self._trained() if _is_dense(each)]
@@ -196,12 +220,9 @@ class JoinScope:
         related = [*self._trained(), *(each for model in (*self._models, *self._shared) for each in model.buffers())]
         return not (any(weight is each for each in related) or self._has_changed(weight))
 
-    def includes_mirror(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether a list of tensors with the shapes of the trained ones is a follower."""
-        tensors = [each for each in tensors if not self.is_in_module(each)]
-        if any(map(self.is_written, tensors)):
-            return True
-        return bool(tensors) and all(
+    def is_initial_copy(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether tensors outside of modules are an unchanged copy of the weights from before the first step."""
+        return not any(map(self.is_written, tensors)) and all(
             each in self._originals or _baseline(each).checksum in self._initial for each in tensors
         )
 

@@ -1,4 +1,4 @@
-"""Reads and restores the training state that a late joiner copies from another peer."""
+"""Reads and restores the optimizers and their models under loader sharding and gossip. The inventory has the rest of the state."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from grapevine.script.state.optimizer_state import (
     restore_schedules,
     schedulers_of,
 )
-from grapevine.script.state.scope import join_scope
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]
@@ -32,13 +31,8 @@ TrainingState = dict[str, Any]
 SPARE_STEPS: Final = 8
 
 
-def read_state(
-    optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers, *, is_whole: bool = False
-) -> TrainingState:
+def read_state(optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers) -> TrainingState:
     """Return the state of these optimizers and their models. Tensors are not copied, and constant ones are omitted (constants.py).
-
-    Args:
-        is_whole: Also include untrained weights, such as an EMA. With `grapevine.join`, those in its scope are always included.
 
     Raises:
         StateError: If the state can't be serialized.
@@ -53,7 +47,6 @@ def read_state(
             }
             for optimizer in optimizers
         ],
-        "untrained": [*map(save, untrained_weights(everything))] if is_whole or join_scope() else [],
         **read_schedules(optimizers, scalers),
     }
 
@@ -73,8 +66,8 @@ def restore_state(
         own = _tensors(optimizer, buffers, everything)
         _check_shapes(own, saved["tensors"])
         pairs += [*zip(own, saved["tensors"], strict=True)]
-    untrained = untrained_weights(everything) if state["untrained"] else []
-    if len(untrained) == len(state["untrained"]) and all(map(_has_shape, untrained, state["untrained"])):
+    untrained = untrained_weights(everything) if state.get("untrained") else []  # a checkpoint without an inventory
+    if untrained and len(untrained) == len(state["untrained"]) and all(map(_has_shape, untrained, state["untrained"])):
         pairs += [*zip(untrained, state["untrained"], strict=True)]
     for tensor, value in pairs:
         if not isinstance(value, Tensor):

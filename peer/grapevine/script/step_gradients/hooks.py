@@ -31,6 +31,7 @@ from grapevine.script.global_hooks import (
     hooked,
 )
 from grapevine.script.patching import Method, before_clipping, patched
+from grapevine.script.recovery.inventory import Trained
 from grapevine.script.state.model_buffers import ModelBuffers
 from grapevine.script.state.optimizer_state import read_optimizer, restore_optimizer
 from grapevine.script.state.step_settings import StepSettings
@@ -124,8 +125,7 @@ class Gradients:
 
     Attributes:
         copy_time: Times the copies to and from the vectors.
-        is_whole_process: Whether all models in this process belong to the training, so that a new peer also needs those without an
-            optimizer.
+        is_whole_process: Whether all models in this process belong to the training.
         ratio: The compression ratio of `--compress`, or 0.
         factors: The PowerSGD factors of the current all-reduce.
         sums_buffers: Whether float buffers are all-reduced with the gradients.
@@ -226,8 +226,16 @@ class Gradients:
         Raises:
             StateError: If the state can't be transferred.
         """
-        state = read_state(self.optimizers, list(self._scalers), self._buffers, is_whole=self.is_whole_process)
+        state = read_state(self.optimizers, list(self._scalers), self._buffers)
         return {**state, "is_trained": self._are_trained()}
+
+    @property
+    def trained(self) -> Trained:
+        """What `state` covers, so that the inventory leaves it out."""
+        optimizers = self.optimizers
+        parameters = [each for optimizer in optimizers for each in _parameters(optimizer)]
+        buffers = (each.tensor for each in self._buffers.of(parameters, parameters))
+        return Trained(optimizers, buffers=[each for each in buffers if each is not None])
 
     def vector_of(self, optimizer: Optimizer) -> GradientVector:
         """Return the vector of an optimizer's last all-reduce."""

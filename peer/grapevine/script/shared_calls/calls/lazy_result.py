@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from grapevine.script.recovery.tensor_values import Deferred
 from grapevine.script.shared_calls.calls.sharded_call import ShardedCall, ShardedOutput
 from grapevine.script.shared_calls.calls.shards import Shard
 from grapevine.script.shared_calls.tensors.call_context import Precision
@@ -94,7 +95,7 @@ class _Alias(torch.autograd.Function):
         return gradient, None
 
 
-class LazyResult(Tensor):
+class LazyResult(Deferred):
     """A tensor whose samples are spread over several peers until an operation needs all of them.
 
     Attributes:
@@ -188,6 +189,9 @@ class LazyResult(Tensor):
     @property
     def is_gathered(self) -> bool:
         return self._materialized is not None or (self._origin is not None and self._origin[0].is_gathered)
+
+    def present_values(self) -> Tensor | None:
+        return self.materialize() if self.is_gathered else self._gathered
 
     def _before_change(self) -> None:
         """Gather the base of a view before an in-place operation, so that the change reaches the base too."""

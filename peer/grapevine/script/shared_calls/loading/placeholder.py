@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 
 from grapevine.script.patching import Method, patched
+from grapevine.script.recovery.tensor_values import Deferred
+from grapevine.script.recovery.variables import SMALL_BYTES
 from grapevine.script.shared_calls.tensors.packing import EVALUATION_BYTES
 from grapevine.script.state.read_hooks import FUNCTIONS, METHODS
-from grapevine.script.state.variables import SMALL_BYTES
 
 #: The results of these functions don't depend on the values of a tensor.
 _INDEPENDENT: Final = frozenset(
@@ -57,7 +58,7 @@ class PlaceholderOrigin(Protocol):
         """End the script, because it needs the real batch."""
 
 
-class PlaceholderTensor(Tensor):
+class PlaceholderTensor(Deferred):
     """A tensor whose values are wrong because its batch was not loaded."""
 
     skipped_batch: PlaceholderOrigin
@@ -160,5 +161,5 @@ def _has_data_dependent_shape(name: str, args: Sequence[Any]) -> bool:
 
 
 def _is_small(tensor: Tensor) -> bool:
-    """Return whether a tensor is small enough to be restored at the end of the fast-forward. A view counts with its entire storage."""
+    """Return whether a tensor is too small to store batches. A view counts with its entire storage."""
     return type(tensor) is Tensor and tensor.untyped_storage().nbytes() <= SMALL_BYTES

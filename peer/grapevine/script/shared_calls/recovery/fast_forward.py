@@ -25,6 +25,7 @@ from grapevine.channel.shared_memory import make_file, remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import Position, StateOffer
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.mismatch import CHECKPOINT_MISMATCHES
 from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
@@ -34,7 +35,6 @@ from grapevine.script.shared_calls.recovery.weight_broadcast import repair_drift
 from grapevine.script.shared_calls.tensors.digests import settings_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.state.scope import join_scope
-from grapevine.script.state.variables import Variables, small_tensors
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import version_of
@@ -92,7 +92,8 @@ class FastForward:
         reads: Logs and replays the values that the script reads from tensors.
     """
 
-    def __init__(self, communicator: Communicator) -> None:
+    def __init__(self, communicator: Communicator, inventory: Inventory) -> None:
+        self._inventory = inventory
         self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
         self.on_checkpoint: Callable[[Any], object] = lambda values: None
         self.on_resume: Callable[[Any], object] = lambda values: None
@@ -105,7 +106,6 @@ class FastForward:
         self.reads = TensorReadLog(communicator, lambda: not communicator.is_up_to_date or self._follows_end)
         communicator.before_event.append(self.reads.flush)
         self._communicator = communicator
-        self._variables: Variables | None = None
         self._follows_end = False  # whether the last step loaded a final state, which lacks the script's variables
         self._state: dict[str, Any] | None = None  # received, but not loaded yet
         self._final: dict[str, Any] | None = None  # a loaded final state, kept until the script continues
@@ -116,7 +116,7 @@ class FastForward:
 
     @property
     def training(self) -> TrainingObjects:
-        return TrainingObjects(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
+        return TrainingObjects(self.optimizers.all(), self.modules.alive(), self.scalers.alive(), self._inventory)
 
     @property
     def failure(self) -> ClusterError | None:
@@ -143,7 +143,7 @@ class FastForward:
 
     def begin(self) -> None:
         """Start a fast-forward. One that only repairs drift shows no progress bar."""
-        self._variables = Variables()
+        self._inventory.begin_replay()
         self._progress = None if self._communicator.drift.is_copying else ProgressBar()
 
     def handle_reply(self) -> None:
@@ -151,7 +151,7 @@ class FastForward:
         view = self._communicator.link.view
         if view.state:
             self._state = _read_state_file(Path(view.state))
-            self.reads.is_logged = self._state is None or "variables" in self._state
+            self.reads.is_logged = self._state is None or bool({"has reads", "variables"} & self._state.keys())
         self.reads.is_lenient = self.accepts_changes
         self._show_progress()
 
@@ -273,8 +273,7 @@ class FastForward:
         sources, values = self.describe()
         steps = self._communicator.profiler.steps
         metadata = {"position": position, "is_final": is_final, "steps": steps, "values": values}
-        variables = [] if is_final else [(path, each.detach()) for path, each in small_tensors().items()]
-        metadata |= {"first settings": self._first_settings, "variables": variables}
+        metadata |= {"first settings": self._first_settings, "has reads": True}
         try:
             packed = pack_tree(metadata | read_state(self.training, is_final=is_final))
             path = make_file(packed.numel())
@@ -301,12 +300,13 @@ class FastForward:
         self.close_progress()
         self.before_load()
         try:
-            if self._variables is not None:
-                self._variables.restore(dict(state.get("variables", ())))
             self.has_all_weights = restore_state(self.training, state)
         except StateError as error:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
-        except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
+        except ClusterError as error:
+            communicator.failure = error
+            raise
+        except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise ClusterError(f"{STATE_MISMATCH}: {error!r}", ExitCode.REFUSED) from None
         communicator.is_up_to_date = True
         communicator.status = communicator.status._replace(loaded=position, lead=0)

@@ -1,0 +1,66 @@
+"""The objects that the user has declared as training state."""
+
+from __future__ import annotations
+
+from typing import Any, Final, Protocol
+
+
+class Stateful(Protocol):
+    """An object that can save and load its state, as modules and optimizers do."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> Any: ...
+
+
+REGISTERED: Final[dict[str, Stateful]] = {}
+
+
+def register_state(name: str, obj: Stateful | None) -> None:
+    """Include an object in checkpoints, and in the state that a late peer copies.
+
+    Grapevine finds models, optimizers and the tensors in your variables by itself. Register other state that depends on the training,
+    such as a numpy array or an object of a C extension. After a resume or a late join, `load_state_dict` gets the result of `state_dict`
+    from the same step. Grapevine does not search a registered object for tensors, so its `state_dict` can also leave out a large cache.
+
+    Register the same names on all peers, before or inside a `grapevine.join` block. A federated site saves these objects only in its own
+    checkpoint. Without a cluster, neither method is called.
+
+    Args:
+        name: Identifies the object. A second call with this name replaces it.
+        obj: An object with `state_dict()` and `load_state_dict(state)`, or None to remove the name. The state may contain dense tensors,
+            numpy arrays, numbers, strings, bytes and None, in dicts, lists, tuples, sets and deques.
+
+    Raises:
+        TypeError: If `name` is not a string, or `obj` lacks one of the two methods.
+
+    Example:
+        ```python
+        import numpy
+        import grapevine
+
+
+        class Confusion:
+            def __init__(self):
+                self.counts = numpy.zeros((10, 10))
+
+            def state_dict(self):
+                return {"counts": self.counts}
+
+            def load_state_dict(self, state):
+                self.counts = state["counts"]
+
+
+        confusion = Confusion()
+        grapevine.register_state("confusion", confusion)
+        ```
+    """
+    if not issubclass(type(name), str):
+        raise TypeError(f"name must be a string, not {type(name).__name__}")
+    if obj is None:
+        REGISTERED.pop(name, None)
+        return
+    for method in ("state_dict", "load_state_dict"):
+        if not callable(getattr(obj, method, None)):
+            raise TypeError(f"can't register {name!r}: {type(obj).__name__} has no method {method}()")
+    REGISTERED[name] = obj
