@@ -47,7 +47,9 @@ def _only_the_script(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     REGISTERED.clear()
 
 
-def execute(setup: str, update: str, result: str, saved: bytes = b"", *, shard: int = 0, accepts_changes: bool = False) -> Any:
+def execute(
+    setup: str, update: str, result: str, saved: bytes = b"", *, shard: int = 0, accepts_changes: bool = False
+) -> Any:
     """Return the result of a run and its state, or the result of a replay that ends with the state `saved`.
 
     Args:
@@ -84,10 +86,22 @@ def execute(setup: str, update: str, result: str, saved: bytes = b"", *, shard: 
 KEPT = {
     "pool": ("pool = []", "pool = [*pool[-4:], out.repeat(1, 20_000)]", "pool"),
     "data attribute": ("ema = torch.zeros(5 << 20)", "ema.data.add_(out.mean())", "ema[::999]"),
-    "closure": ("def make():\n  total = torch.zeros(3)\n  return lambda x: total.add_(x)\nadd = make()", "add(out[0])", "add(0)"),
-    "generator": ("def sums():\n  total = 0\n  while True: yield (total := total + out[0])\ng = sums()", "next(g)", "next(g)"),
+    "closure": (
+        "def make():\n  total = torch.zeros(3)\n  return lambda x: total.add_(x)\nadd = make()",
+        "add(out[0])",
+        "add(0)",
+    ),
+    "generator": (
+        "def sums():\n  total = 0\n  while True: yield (total := total + out[0])\ng = sums()",
+        "next(g)",
+        "next(g)",
+    ),
     "class attribute": ("class Bank: total = torch.zeros(3)", "Bank.total += out[0]", "Bank.total"),
-    "keys that are objects": ("d = {key: 0 for key in (model.bias, id(model))}", "for n, k in enumerate(d): d[k] += n + out", "[*d.values()]"),
+    "keys that are objects": (
+        "d = {key: 0 for key in (model.bias, id(model))}",
+        "for n, k in enumerate(d): d[k] += n + out",
+        "[*d.values()]",
+    ),
     "attribute of an optimizer": ("optimizer.slow = 0", "optimizer.slow += out", "optimizer.slow"),
     "pseudo-labels": ("data = TensorDataset(torch.zeros(9, 3))", "data.tensors[0][step] = out[0]", "data.tensors"),
     "long list": ("rows = [torch.zeros(3) for _ in range(2001)]", "rows[step] += out[0]", "rows[:9]"),
@@ -177,7 +191,11 @@ def test_a_sparse_tensor_that_the_replay_reproduces_is_accepted() -> None:
 
 
 def test_a_changed_script_keeps_its_new_options_and_sizes() -> None:
-    script = "option = torch.tensor(is_replay); history = torch.zeros(9 + is_replay)", "history[step] = out.mean()", "option, history"
+    script = (
+        "option = torch.tensor(is_replay); history = torch.zeros(9 + is_replay)",
+        "history[step] = out.mean()",
+        "option, history",
+    )
     option, history = execute(*script, execute(*script)[1], accepts_changes=True)
     assert option
     assert history.tolist() == [*range(9), 0]
@@ -205,7 +223,15 @@ def transfer(state: Any) -> Any:
 
 def test_a_registered_object_gets_its_state_with_the_same_types() -> None:
     state = {
-        (1, "a"): [numpy.arange(6).reshape(2, 3).T, numpy.zeros(0), numpy.float32(0.1), b"\xff", {3}, 1 << 100, float("inf")],
+        (1, "a"): [
+            numpy.arange(6).reshape(2, 3).T,
+            numpy.zeros(0),
+            numpy.float32(0.1),
+            b"\xff",
+            {3},
+            1 << 100,
+            float("inf"),
+        ],
         2: (deque([None], 5), Counter("aab"), defaultdict(list, a=[True]), nn.BatchNorm1d(1).state_dict()),
     }
     assert repr(transfer(state)) == repr(state)

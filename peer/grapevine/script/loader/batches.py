@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -59,6 +60,8 @@ T = TypeVar("T")
 MAX_EMPTY_PASSES: Final = 1000
 #: A position describes at most this many training loaders.
 MAX_LOADERS: Final = 64
+#: The shards of this many requested batches are remembered.
+MAX_AHEAD: Final = 256
 
 _active: Batches | None = None
 
@@ -122,6 +125,7 @@ class Batches:
         self._target: DataPosition | None = None  # the position to which the loop skips
         self._target_passes: list[PassPosition] = []  # those of the target that have not begun here
         self._placeholder_size = 1
+        self._recent_parts: deque[tuple[int, ShardRange | None]] = deque(maxlen=MAX_AHEAD)  # by the number of the batch
         self.phase = Phase.AFTER_STEP
         self.on_training_break: Callable[[], None] = lambda: None
         self.on_request: Callable[[], None] = lambda: None
@@ -242,11 +246,20 @@ class Batches:
             num_passes=self._num_passes,
             order=self._order.state,
             digest=0 if self._are_whole else self.digest,
+            part=None if (part := self._spent_part()) is None else [*part],
         )
 
     def shard(self) -> ShardPosition:
+        steps, part = self._steps, self._spent_part()
+        origin = self.own_seed if part is None else part.start
+        return ShardPosition(steps.next_number - steps.num_unused, steps.next_number, steps.last_size, origin)
+
+    def _spent_part(self) -> ShardRange | None:
+        """Return the shard of the last batch, if no later step needs a batch that the script has received."""
         steps = self._steps
-        return ShardPosition(steps.next_number - steps.num_unused, steps.next_number, steps.weight, self.own_seed)
+        if self._are_whole or steps.num_unused or steps.reuses_batches or len(steps.latest) != 1 or not steps.last_size:
+            return None
+        return dict(self._recent_parts).get(steps.next_number - 1)
 
     def skip_to(self, target: DataPosition, num_samples: int) -> None:
         """Replace the training batches before a position by placeholders with `num_samples` samples."""
@@ -384,9 +397,18 @@ class Batches:
         """Return this peer's shard of the next batch, or None if the batch is not sharded."""
         if not self._trains_with(progress):
             return None
-        return self._schedule.next_part(
-            progress.first + progress.num_requested, length, self._steps.begins_step(progress)
-        )
+        number, target = progress.first + progress.num_requested, self._target
+        part = self._schedule.next_part(number, length, self._steps.begins_step(progress))
+        # With the run's shard, the last skipped step gets the run's outputs too, which the script may add to its totals.
+        if (
+            target
+            and number == target["num_batches"] - 1
+            and not progress.source.is_cycled
+            and (saved := target.get("part"))
+        ):
+            part = ShardRange(*saved)
+        self._recent_parts.append((number, part))
+        return part
 
     def _divide(self, current: Pass, indices: Any, is_batch: bool, dataset: Any) -> Any:
         """Return the indices of this peer's shard of a batch. If it is empty, a sample takes its place."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 from torch import Tensor
 
@@ -22,14 +22,14 @@ class ShardPosition(NamedTuple):
     Attributes:
         num_used: How many training batches the steps have used.
         num_received: How many the script has received. It may read ahead.
-        size: The number of this peer's samples in the last step; 0 for a placeholder.
-        own_seed: Differs between the peers.
+        size: The number of this peer's samples in the last batch; 0 for a placeholder.
+        origin: Differs between scripts that hold different samples.
     """
 
     num_used: int
     num_received: int
-    size: float
-    own_seed: int
+    size: int
+    origin: float
 
 
 class PassPosition(TypedDict):
@@ -62,6 +62,7 @@ class DataPosition(TypedDict):
         num_passes: How many passes have begun, including evaluations.
         order: The state of the samplers' generator.
         digest: Identifies the samples of the last batch, or is 0.
+        part: The shard of the last batch, unless a later step still needs the batches that the script holds.
     """
 
     num_batches: int
@@ -69,6 +70,7 @@ class DataPosition(TypedDict):
     num_passes: int
     order: Tensor | None
     digest: int
+    part: NotRequired[list[float] | None]
 
 
 def has_used(position: DataPosition, first: int, length: int | None, index: int) -> bool:

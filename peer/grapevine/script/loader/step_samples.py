@@ -20,7 +20,8 @@ class StepSamples:
         batches_per_step: The number of accumulated batches. None until the script has run two steps.
         num_samples: The number of samples that this peer has computed.
         num_whole: The global batch size of the last step, or 0 if unknown.
-        weight: The result of the last call of `finish`.
+        last_size: The size of this peer's shard of the last batch.
+        reuses_batches: Whether a step has had no new batch, as in a GAN.
         digest: Identifies the samples of the last batch.
         num_repeated: The number of consecutive steps that reused the same full batches.
         counts_on: Whether gradient accumulation continues across epochs.
@@ -30,11 +31,12 @@ class StepSamples:
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
         self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
-        self.weight = 1.0
+        self._weight = 1.0
         self.counts_on = self._has_used_part = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
-        self.num_single = 0
+        self.num_single = self.last_size = 0
+        self.reuses_batches = False
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
 
     @property
@@ -84,17 +86,18 @@ class StepSamples:
             self.latest = self._learn_passes()
         if used := self._take_used():
             divided = [batch for batch in used if batch.is_divided]
-            self.weight = float(sum(batch.num_own for batch in divided or used))
+            self._weight = float(sum(batch.num_own for batch in divided or used))
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
             shards = [batch for batch in divided if isinstance(batch.origin, Pass)]
             self.num_single = sum(batch.num_own == 1 < batch.num_samples for batch in shards)
-            self.digest = used[-1].digest
+            self.digest, self.last_size = used[-1].digest, used[-1].num_own
             self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
         self._learn_steps(len(used))
+        self.reuses_batches |= not used
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
-        return self.weight
+        return self._weight
 
     def _forget_evaluations(self) -> None:
         """Remove the batches of evaluations that ended before the last batch came."""

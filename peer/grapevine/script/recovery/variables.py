@@ -27,7 +27,16 @@ from grapevine.script.devices.transfers import overwrite
 from grapevine.script.recovery.changes import Baseline, memory_of
 from grapevine.script.recovery.encoding import TensorTable, Unsupported, decode, encode
 from grapevine.script.recovery.references import UNNAMED, Reference, elements_of
-from grapevine.script.recovery.tensor_values import CHUNK, compact, dense, digest_of, is_same_digest, rebind, resolved, spaced
+from grapevine.script.recovery.tensor_values import (
+    CHUNK,
+    compact,
+    dense,
+    digest_of,
+    is_same_digest,
+    rebind,
+    resolved,
+    spaced,
+)
 
 #: The size limits for one "constant" entry, and for all of them together.
 SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 20
@@ -105,7 +114,9 @@ def write_values(pairs: Iterable[tuple[Tensor, Tensor]], start: Baseline) -> Non
         own = dense(tensor)
         assert own is not None
         fits = (own.shape, own.dtype) == (value.shape, value.dtype)
-        if fits and compact(own).shape == compact(value).shape and torch.equal(_bytes(own), _bytes(value)):  # data can be in read-only memory
+        if (
+            fits and compact(own).shape == compact(value).shape and torch.equal(_bytes(own), _bytes(value))
+        ):  # data can be in read-only memory
             continue
         storage = own.untyped_storage()
         owns_memory = storage.nbytes() == own.nbytes and storage.resizable() and memory_of(own) not in written
