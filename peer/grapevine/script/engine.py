@@ -14,8 +14,8 @@ from torch.optim.optimizer import Optimizer
 from grapevine.checkpoints.script_checkpoints import has_checkpoints
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.recovery.skip_clock import SkipClock
 from grapevine.script.recovery.inventory import Inventory
+from grapevine.script.recovery.skip_clock import SkipClock
 from grapevine.script.recovery.sources import SourceDigests
 from grapevine.script.state.constants import record_constants
 from grapevine.script.state.scope import JoinScope

@@ -156,8 +156,8 @@ GROUPS: Final = (
     ),
     Group(JOIN, "to notice copies of the model", Targets("torch.nn:Module", "__setstate__")),
     Group(
-        f"{DEFAULT}, {GOSSIP}",
-        "to shard a forward pass; with gossip, to count its samples and to pause tracing",
+        f"{DEFAULT}, {GOSSIP}, {JOIN}",
+        "to shard a forward pass, and to notice the outputs of private models; with gossip, to count samples and to pause tracing",
         Targets("torch.nn:Module", "__call__"),
     ),
     Group(

@@ -108,4 +108,6 @@ class CommonSteps(Participant):
         if self._state is not None and not ends_phase:  # the daemon has a newer state
             return None
         model = self.model.vector if self.has_mean else self.model.copy()
-        return packed_apart(self._gradients, model, self._applied, self._reads, has_own=not ends_phase)
+        return packed_apart(
+            self._gradients, model, self._applied, lambda: self._replayed(ends_phase), has_own=not ends_phase
+        )

@@ -33,6 +33,7 @@ from grapevine.script.gossip.participant import Participant, trained_ids
 from grapevine.script.gossip.phases import Phases
 from grapevine.script.gossip.site_rules import SiteRules
 from grapevine.script.gossip.skipped_reads import SkippedReads
+from grapevine.script.gossip.skipped_state import Moment
 from grapevine.script.gossip.step_times import StepTimes
 from grapevine.script.loader.batches import Batches
 from grapevine.script.patching import Method, patched
@@ -85,12 +86,16 @@ class GossipLoop(Engine):
         self._phases = Phases(daemon, request)
         self._outcome = Outcome(request)
         self._reads = SkippedReads(self.batches)
+        context.inventory.shard = self.batches.shard
         self._script: Participant | None = None
         self._earlier_steps, self._divides = 0, False
 
     def activate(self) -> None:
         optimizers = self._context.optimizers
         self.gradients.is_whole_process = self._phases.frozen.is_whole_process = optimizers is None
+        if (scope := self._context.scope) is not None:  # so that older tensors stay out of the state
+            self._patches.enter_context(scope.tracking_followers())
+            self._patches.enter_context(scope.keeping_results_private())
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
@@ -183,6 +188,7 @@ class GossipLoop(Engine):
         # A signal is not the end of the training, so it must not end the others.
         if script.has_mean or not self._daemon.is_open or stop_signals.received:
             return
+        script.skipped.reach(Moment.AFTER_LOOP)
         script.end_loop()
         self._phases.after_step(script.count.steps, script.mixed.frozen_at)
         self._phases.end_loop(script.model)
@@ -224,6 +230,7 @@ class GossipLoop(Engine):
         if script.has_mean:
             self._phases.end_script(script.model, script.save)
         else:
+            script.skipped.leave_script()
             self._daemon.finish(script.save)
 
     # `Reducer`
@@ -342,7 +349,7 @@ class GossipLoop(Engine):
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
             except OSError as error:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
-            parts = self._daemon, request, self.gradients, self._times, model, self._reads
+            parts = self._daemon, request, self.gradients, self._times, model, self._reads, self._context.inventory
             self._script = CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, *parts)
             may_freeze = isinstance(self._script, CommonSteps) and self._script.may_freeze
             if self._context.sources is not None:

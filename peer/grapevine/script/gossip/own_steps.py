@@ -94,4 +94,4 @@ class OwnSteps(Participant):
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
 
     def _pack(self, *, ends_phase: bool) -> Tensor | None:
-        return packed(lambda: {"reads": self._reads.state(), **({} if ends_phase else own_state(self._gradients))})
+        return packed(lambda: self._replayed(ends_phase) | ({} if ends_phase else own_state(self._gradients)))

@@ -26,8 +26,10 @@ from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.saved_state import Received
 from grapevine.script.gossip.skipped_reads import SkippedReads
+from grapevine.script.gossip.skipped_state import Moment, SkippedState
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.step_times import StepTimes
+from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.step_settings import rate_of, with_rate
 from grapevine.script.step_gradients.gradient_vector import GradientVector
@@ -55,6 +57,7 @@ class Participant(ABC):
 
     Attributes:
         mixed: The daemon's last reply.
+        skipped: Saves and restores the script's variables and other models.
         first: The position to which the loop skips: a step count, and a number of optimizers within the last step.
         has_mean: Whether the script holds the averaged model from the end of a loop.
         is_stopped: Whether the loop is still running although another site ended the training.
@@ -71,9 +74,11 @@ class Participant(ABC):
         times: StepTimes,
         model: ModelVector,
         reads: SkippedReads,
+        inventory: Inventory,
     ) -> None:
         self._reads = reads
         self.model, self.count, self.mixed = model, StepCount(), MixedModel()
+        self.skipped = SkippedState(inventory, gradients, self.count, request)
         self.first, self.samples = (0, 0), 0.0
         self.has_mean = self.is_stopped = self._awaits_reply = False
         self.say_once = cache(print_notice)
@@ -112,6 +117,7 @@ class Participant(ABC):
     def before_step(self, optimizer: Optimizer, samples: float) -> bool:
         """Return whether the optimizer takes its step with its own gradient; otherwise `all_reduce` follows."""
         self.count.add_gradient(trained_ids(optimizer))
+        self.skipped.reach(Moment.BEFORE_STEP)
         self.samples = 0.0 if self.skips else samples
         if self.samples and (number := self.count.key[1]) < MAX_RATES:
             self._rates[number] = rate_of(optimizer.param_groups)
@@ -150,6 +156,7 @@ class Participant(ABC):
             self._in_round += self.samples > 0
             self._times.add_step(0.0 if self.count.is_following else self.samples, self.mixed)
         if self._gradients.is_between_steps:
+            self.skipped.reach(Moment.AFTER_STEP)
             self._between_steps()
 
     def end_loop(self) -> None:
@@ -193,6 +200,11 @@ class Participant(ABC):
     def save(self, *, ends_phase: bool = False) -> None:
         """Save the optimizer state. With `ends_phase`, omit the hyperparameters, which already belong to the next phase."""
         self._daemon.send_optimizers(self._pack(ends_phase=ends_phase), self.count.steps)
+
+    def _replayed(self, ends_phase: bool) -> dict[str, Any]:
+        """Return what a script needs to skip the steps so far. After the end of a phase, the next one has the inventory."""
+        inventory = {} if ends_phase else {"inventory": self.skipped.state(has_left_loop=self.has_mean)}
+        return {"reads": self._reads.state(), **inventory}
 
     @abstractmethod
     def _pack(self, *, ends_phase: bool) -> Tensor | None: ...
@@ -261,9 +273,10 @@ class Participant(ABC):
 
     def _load(self, reply: MixedModel) -> None:
         was_over, self.mixed = self.mixed.is_over, reply
+        self.skipped.skip_to(reply.position)
         if reply.state or reply.moments:
             self._state = Received(reply)
-            self._state.replay(self._reads)
+            self._state.replay(self._reads, self.skipped)
         if reply.has_model:
             self.model.write()
         if reply.has_model or reply.sum is not None:

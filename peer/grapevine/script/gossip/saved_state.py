@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -15,17 +16,22 @@ from grapevine.channel.gossip import MixedModel, SumKey
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.gossip.skipped_reads import SkippedReads
+from grapevine.script.gossip.skipped_state import SkippedState
 from grapevine.script.state.optimizer_state import StateError, schedulers_of
 from grapevine.script.state.training_state import TrainingState
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_warning
 
+_warn_once: Final = cache(print_warning)
+
 
 def packed(read: Callable[[], Any]) -> Tensor | None:
     """Serialize a state. If this returns None, the receiving peer or resumed process starts with fresh optimizers."""
-    with suppress(StateError, BadSnapshot):
+    try:
         return pack_tree(read())
-    return None
+    except (StateError, BadSnapshot) as error:
+        _warn_once(f"a resumed run or a late peer gets only the model, without optimizers and variables: {error}")
+        return None
 
 
 def own_state(gradients: Gradients) -> TrainingState:
@@ -45,7 +51,7 @@ def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingSt
 
 
 def packed_apart(
-    gradients: Gradients, model: Tensor, key: SumKey, reads: SkippedReads, *, has_own: bool = True
+    gradients: Gradients, model: Tensor, key: SumKey, replayed: Callable[[], TrainingState], *, has_own: bool = True
 ) -> Tensor:
     """Serialize the state of a script that exchanges gradients, with the optimizer moments separate from the site's private state.
 
@@ -58,7 +64,7 @@ def packed_apart(
             each["states"] = []
         return state
 
-    private = packed(lambda: {"reads": reads.state(), **(own() if has_own else {})})
+    private = packed(lambda: replayed() | (own() if has_own else {}))
     return pack_tree(
         {
             "model": model,
@@ -75,11 +81,12 @@ class Received:
     def __init__(self, reply: MixedModel) -> None:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
-    def replay(self, reads: SkippedReads) -> None:
-        """Pass on the tensor reads of the steps before this state. Checkpoints of version 0.3 and earlier have none."""
+    def replay(self, reads: SkippedReads, skipped: SkippedState) -> None:
+        """Pass on the tensor reads and the inventory. Checkpoints of version 0.3 and earlier have neither. Raises ClusterError."""
         with suppress(BadSnapshot, LookupError, TypeError, AttributeError, ValueError):
             if self._own:
-                reads.replay(unpack_tree(self._own)["reads"])
+                reads.replay((state := unpack_tree(self._own))["reads"])
+                skipped.expect(state["inventory"])
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
         """Load the state. `is_in_step` is whether the script has already computed a gradient."""

@@ -80,6 +80,10 @@ class SkippedState:
             # The last checkpoint is written after the script has ended, when its variables are gone.
             self._at_loop_end = pack_tree(self.state(has_left_loop=False))
 
+    def leave_script(self) -> None:
+        """Record that the script has ended inside its loop, so that a resumed one will continue after this step."""
+        self._point = self._count.steps, math.inf, Moment.AFTER_LOOP
+
     def _load(self, saved: dict[str, Any]) -> None:
         inventory, trained, is_exact = self._inventory, self._gradients.trained, self._point == saved["point"]
         self._saved = None

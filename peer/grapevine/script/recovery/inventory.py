@@ -260,14 +260,14 @@ class Inventory:
             self._replay = Baseline(_tensors(references), HASHED_BYTES if self._num_replays else VERIFIED_BYTES)
         self._num_replays, self._num_replayed = self._num_replays + 1, 0
         if self.shard is not None:
-            self._watched.see(self.shard(), references)
+            self._watched.see(self.shard(), references, is_near=False)
 
     def see_step(self, num_left: float) -> None:
         """Watch the variables in a skipped step: in the last ones, and in a few that certainly have a placeholder batch."""
         self._num_replayed += 1
         is_due = 0 < num_left <= WATCHED_STEPS or self._num_replayed in (4, 64)
         if is_due and self._replay is not None and self.shard is not None and not self._watched.has_seen(self.shard()):
-            self._watched.see(self.shard(), self._walk()[0])
+            self._watched.see(self.shard(), self._walk()[0], is_near=num_left <= WATCHED_STEPS)
 
     def end_replay(self) -> None:
         self._replay, self._watched = None, ShardVariables()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import re
 import sys
+import traceback
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
@@ -174,13 +175,27 @@ def _globals_of(module: object) -> dict[str, Any]:
     return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
 
 
+def _is_grapevines(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__package__")).partition(".")[0] == "grapevine"
+
+
+def _frames() -> list[FrameType]:
+    """Return the running frames up to that of a module, the innermost first. After `sys.exit`, return those that it has left."""
+    frames = [sys._getframe(2)]  # the caller's own frame would refer to itself
+    while frames[-1].f_code.co_name != "<module>" and frames[-1].f_back is not None:
+        frames.append(frames[-1].f_back)
+    if _is_grapevines(frames[-1]) and isinstance(error := sys.exception(), SystemExit):
+        return [frame for frame, _ in traceback.walk_tb(error.__traceback__)][::-1]
+    return frames
+
+
 def _roots() -> list[Reference]:
     """Return the variables of the running functions, the outermost first, and those of the user's modules."""
     stack: list[tuple[str, dict[str, Any], bool]] = []
     inner: dict[str, Any] = {}  # the variables of a comprehension belong to its function, as they do since Python 3.12
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        if not (module := str(frame.f_globals.get("__name__"))).startswith(("grapevine.", "torch.")):
+    for frame in _frames():
+        module = str(frame.f_globals.get("__name__"))
+        if not (module.startswith("torch.") or _is_grapevines(frame)):
             code, is_users = frame.f_code, _are_users(frame.f_globals)
             inner = _variables_of(frame) | inner
             if code.co_name not in COMPREHENSIONS:
@@ -190,9 +205,6 @@ def _roots() -> list[Reference]:
                     (module, frame.f_globals, is_users),
                 ]
                 inner = {}
-                if not name:
-                    break
-        frame = frame.f_back
     modules = ((name, _globals_of(module)) for name, module in sys.modules.copy().items())
     roots: dict[str, Reference] = {}
     seen: set[int] = set()

@@ -36,9 +36,10 @@ class ShardVariables:
     def has_seen(self, position: ShardPosition) -> bool:
         return bool(self._steps) and self._steps[-1].position.num_used == position.num_used
 
-    def see(self, position: ShardPosition, references: Sequence[Reference]) -> None:
+    def see(self, position: ShardPosition, references: Sequence[Reference], *, is_near: bool) -> None:
+        """Record a step. Containers have no weak references, so they are held only near the end of the replay."""
         tensors = [each for each in references if each.is_a(Tensor)]
-        containers = [each.value for each in references if each.is_a(list, deque, dict)]
+        containers = [each.value for each in references if is_near and each.is_a(list, deque, dict)]
         self._steps.append(
             _Step(
                 position,

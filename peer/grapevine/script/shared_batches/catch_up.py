@@ -18,8 +18,8 @@ from grapevine.channel.events import DifferentRun
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.batches import Batches
 from grapevine.script.recovery.counters import SavedCounters
-from grapevine.script.recovery.step_reads import OTHER_RESULTS, StepReads
 from grapevine.script.recovery.inventory import Inventory
+from grapevine.script.recovery.step_reads import OTHER_RESULTS, StepReads
 from grapevine.script.shared_batches.best_model import ModelFiles
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
