@@ -19,6 +19,7 @@ SCRIPT = f"""
 import os
 import time
 
+import grapevine
 import torch
 from torch.utils.data import DataLoader
 
@@ -28,6 +29,10 @@ if os.environ["PARTITION"] == "own":
     model.register_buffer("mean_of_data", torch.tensor({SECRET}))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=1e-30)
 os.listdir(".")
+pool, private = [], torch.nn.Module()
+private.state_dict = lambda: dict(pool=pool, number={SECRET})
+private.load_state_dict = lambda state: None
+grapevine.register_state("private", private)
 score = 0.0
 while not os.path.exists(os.environ["END"]):
     for batch in DataLoader(torch.full((32, 1), {SECRET}), 8):
@@ -36,6 +41,7 @@ while not os.path.exists(os.environ["END"]):
         model(batch).mean().backward()
         optimizer.step()
         score = batch.mean().item()
+        pool = [*pool[-3:], batch + 0]
         print("step", flush=True)
 """
 
@@ -70,7 +76,7 @@ def record(machine: Start, tmp_path: Path, script: str, partition: str, algorith
 @pytest.mark.processes
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd --mix-gradients"])
 def test_only_gradients_and_their_common_moments_leave_a_site(algorithm: str, machine: Start, tmp_path: Path) -> None:
-    """The gradient is 3 here. Samples, results, loss and buffer are still the secret."""
+    """The gradient is 3 here. Samples, results, loss, buffer and variables are still the secret."""
     script = SCRIPT.replace("model(batch).mean()", "(model(batch).detach() + 3 * (model.weight - 1)).mean()")
     sent = record(machine, tmp_path, script, "own", algorithm)
     gradients = struct.pack("<f", 3.0), struct.pack("<f", 8 * 3.0)  # a ring weights it by its 8 samples
@@ -93,6 +99,8 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
     has_score = any(str(SECRET).encode() in each for each in sent["snapshot"])
     has_reads = any(b"evaluations" in each for each in sent["snapshot"])
     assert has_loss == has_momentum == has_score == has_reads == (partition == "iid")
+    for name in (b"__main__/pool/3", b"private"):  # a variable and a registered object
+        assert any(name in each for each in sent["snapshot"]) == (partition == "iid")
     model = struct.pack("<f", 1.0)
     assert set(sent["vector"]) == {model}
     # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do.

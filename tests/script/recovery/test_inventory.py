@@ -8,6 +8,7 @@ import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import numpy
 import pytest
@@ -131,7 +132,8 @@ def test_a_tensor_is_restored_wherever_the_script_keeps_it(name: str) -> None:
 @pytest.mark.parametrize("shard", [4, 3], ids=["same shard", "other shard"])
 def test_values_per_sample_are_restored_but_another_peer_keeps_its_batch(shard: int) -> None:
     setup = "batches, rows, labels, joined, center = [], collections.deque(maxlen=20), [], torch.zeros(0, 3), 0"
-    update = "batches.append(out); rows.extend(out); labels += out[:, 0].tolist(); joined = torch.cat([joined, out]); center = center + out[0]"
+    update = "batches.append(out); rows.extend(out); labels += out[:, 0].tolist(); "
+    update += "joined = torch.cat([joined, out]); center = center + out[0]"
     result = "[batches, [*rows], labels, joined, center], out"
     (expected, batch), saved = execute(setup, update, result, shard=4)
     found = execute(setup, update, result, saved, shard=shard)
@@ -153,14 +155,14 @@ def test_datasets_are_not_copied() -> None:
 
 
 def test_a_dataset_is_not_hashed_again_for_each_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    inventory, data, sizes = Inventory(), torch.ones(5 << 20), list[int]()
+    inventory, data, spies = Inventory(), torch.ones(5 << 20), []
     inventory.begin()
     inventory.read(Trained([]))
     for module, name in ((changes, "checksum"), (variables, "digest_of")):
-        old = getattr(module, name)
-        monkeypatch.setattr(module, name, lambda tensor, old=old: [sizes.insert(0, tensor.numel()), old(tensor)][1])
+        spies.append(Mock(wraps=getattr(module, name)))
+        monkeypatch.setattr(module, name, spies[-1])
     assert "/data" in inventory.read(Trained([]))["variables"]
-    assert 0 < sum(sizes) < len(data) / 10
+    assert 0 < sum(call.args[0].numel() for spy in spies for call in spy.call_args_list) < len(data) / 10
 
 
 @pytest.mark.parametrize(

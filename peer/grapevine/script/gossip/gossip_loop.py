@@ -198,6 +198,15 @@ class GossipLoop(Engine):
         if num_lost := script.mixed.averaged.num_lost:
             print_warning(f"the averaged model lacks the last steps of {num_lost} lost peer(s)")
 
+    def blame(self, error: BaseException) -> BaseException:
+        """If the script exits inside its loop, keep its variables for the last checkpoint. Only the exception still refers to them."""
+        if isinstance(error, SystemExit) and not error.code and self._script is not None and os.getpid() == self._pid:
+            try:
+                self._script.skipped.reach(Moment.AFTER_LOOP)
+            except ClusterError as failure:
+                return failure
+        return error
+
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the cluster. `is_complete` is whether the script ended normally."""
         if os.getpid() != self._pid:
@@ -230,7 +239,7 @@ class GossipLoop(Engine):
         if script.has_mean:
             self._phases.end_script(script.model, script.save)
         else:
-            script.skipped.leave_script()
+            script.skipped.reach(Moment.AFTER_LOOP)
             self._daemon.finish(script.save)
 
     # `Reducer`

@@ -62,6 +62,8 @@ class SkippedState:
 
     def reach(self, moment: Moment) -> None:
         """Move to the next point, and load a state that is due. Raises ClusterError."""
+        if moment is Moment.AFTER_LOOP and self._point[2] == moment:
+            return
         count, inventory, saved = self._count, self._inventory, self._saved
         self._point = (count.steps, math.inf, moment) if moment is Moment.AFTER_LOOP else (*count.key, moment)
         self._at_loop_end = None
@@ -79,10 +81,6 @@ class SkippedState:
         if moment is Moment.AFTER_LOOP and self._request.checkpoint is not None:
             # The last checkpoint is written after the script has ended, when its variables are gone.
             self._at_loop_end = pack_tree(self.state(has_left_loop=False))
-
-    def leave_script(self) -> None:
-        """Record that the script has ended inside its loop, so that a resumed one will continue after this step."""
-        self._point = self._count.steps, math.inf, Moment.AFTER_LOOP
 
     def _load(self, saved: dict[str, Any]) -> None:
         inventory, trained, is_exact = self._inventory, self._gradients.trained, self._point == saved["point"]

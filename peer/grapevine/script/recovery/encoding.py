@@ -96,4 +96,4 @@ def decode(tree: Any, tensors: Sequence[Tensor], accelerator: torch.device) -> A
 
 
 def _as_tensor(array: Any) -> Tensor:
-    return torch.from_numpy(numpy.require(array.reshape(-1), requirements="CW").view(numpy.uint8))
+    return torch.from_numpy(numpy.require(array.reshape(-1), requirements=["C", "W"]).view(numpy.uint8))

@@ -26,7 +26,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.script.state.read_keys import COMPREHENSIONS
-from grapevine.script.user_code import is_user_file
+from grapevine.script.user_code import is_user_file, origin_of
 from grapevine.system.torch_internals import CHILDREN, LoaderIterator
 
 #: A walk follows at most this many references inside the objects of libraries. The user's own objects have no limit.
@@ -176,7 +176,7 @@ def _globals_of(module: object) -> dict[str, Any]:
 
 
 def _is_grapevines(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__package__")).partition(".")[0] == "grapevine"
+    return origin_of(frame.f_code.co_filename) == "grapevine"
 
 
 def _frames() -> list[FrameType]:

@@ -85,7 +85,7 @@ def restore_state(training: TrainingObjects, state: Mapping[str, Any]) -> bool:
     if (saved := state["groups"].get("inventory")) is None:
         inventory.restore_older(dict(state.get("variables", ())))
         groups |= legacy_groups(trained, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
-        has_all = groups.keys() <= state["groups"].keys()
+        has_all: bool = groups.keys() <= state["groups"].keys()
     else:
         has_all = inventory.restore_variables(saved, trained) or not saved["is_final"]
         has_all &= inventory.restore_models(saved, trained)
