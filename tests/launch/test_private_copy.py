@@ -21,10 +21,10 @@ from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.launch.folders.workplaces import Workplaces
 from grapevine.launch.local.programs import check_program
 from grapevine.options.request import ClusterRequest
+from grapevine.script.file_access.layer import FileLayer, Workplace
 from grapevine.script.file_access.listing_order import original_order
-from grapevine.script.file_access.redirection import own_files
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.mirror import OUTSIDE, PREFIX
+from grapevine.system.mirror import PREFIX
 from tests.launch.ssh.lab import wait_until
 
 
@@ -64,7 +64,8 @@ def make_copy(*words: str) -> PrivateCopy:
 def inside(copy: PrivateCopy) -> Iterator[None]:
     """Be a script that trains in this copy."""
     assert copy.cwd is not None
-    with chdir(copy.cwd), own_files(copy.folder / OUTSIDE, lambda: True, 0.0), original_order():
+    with chdir(copy.cwd), (files := FileLayer(Workplace(private=copy.folder))).active(), original_order():
+        files.begin_training()
         yield
 
 

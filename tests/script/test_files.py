@@ -8,22 +8,22 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 import safetensors.torch
 import torch
 
-from grapevine.script.file_access import redirection as files
-from grapevine.script.file_access.redirection import OwnFiles, common_folders, own_files, place_of_model, recorded_files
+from grapevine.script.file_access import paths as files
+from grapevine.script.file_access.layer import FileLayer, Workplace
+from grapevine.script.file_access.policy import paused
+from grapevine.system.mirror import OUTSIDE
 
 
 class Training:
     """folder: contains what this copy writes."""
 
-    has_begun = False
-    files: OwnFiles
+    files: FileLayer
     folder: Path
 
 
@@ -37,8 +37,9 @@ def training(
         Path(name).write_text("first\n")
         os.utime(name, (0, 0))
     training = Training()
-    training.folder = tmp_path_factory.mktemp("own")
-    with own_files(training.folder, lambda: training.has_begun, 1e9) as training.files:
+    training.folder = tmp_path_factory.mktemp("own") / OUTSIDE
+    training.files = FileLayer(Workplace(private=training.folder.parent, started_at=1e9))
+    with training.files.active():
         yield training
 
 
@@ -58,7 +59,8 @@ def test_a_late_copy_does_not_delete_the_results_of_the_first_one(training: Trai
 
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_a_copy_releases_its_lock_file(training: Training, has_begun: bool) -> None:
-    training.has_begun = has_begun
+    if has_begun:
+        training.files.begin_training()
     for _ in range(2):
         os.close(os.open("data.lock", os.O_WRONLY | os.O_CREAT | os.O_EXCL))
         os.unlink("data.lock")
@@ -74,7 +76,7 @@ def test_before_the_first_step_a_copy_deletes_its_temporary_folder(training: Tra
 
 def test_only_the_first_copy_writes_results(training: Training, tmp_path: Path) -> None:
     before = names(tmp_path)
-    training.has_begun = True
+    training.files.begin_training()
     with open("log.csv", "a") as log:
         log.write("second\n")
     Path("result.json").write_text("{}")
@@ -82,7 +84,7 @@ def test_only_the_first_copy_writes_results(training: Training, tmp_path: Path) 
     assert os.path.exists("result.json")
     assert not os.path.exists("other.json")
     assert names(tmp_path) == before
-    with os.fdopen(os.open("log.csv", os.O_RDONLY)) as log:
+    with paused(), os.fdopen(os.open("log.csv", os.O_RDONLY)) as log:
         assert log.read() == "first\n"
 
 
@@ -95,8 +97,7 @@ def test_a_log_that_is_open_at_the_first_step_is_written_by_the_first_copy_only(
         table.write("epoch,loss\n")
         log.write("header\n")
         log.flush()
-        training.has_begun = True
-        training.files.begin()
+        training.files.begin_training()
         log.write("second\n")
         log.flush()
         same.write("third\n")
@@ -105,14 +106,14 @@ def test_a_log_that_is_open_at_the_first_step_is_written_by_the_first_copy_only(
     assert Path("new.csv").read_text() == "epoch,loss\n0,0.5\n"
     assert names(tmp_path) == before
     for name, text in (("log.csv", b"first\n"), ("old.pt", b"first\n"), ("new.csv", b"epoch,loss\n")):
-        with os.fdopen(os.open(name, os.O_RDONLY), "rb") as common:
+        with paused(), os.fdopen(os.open(name, os.O_RDONLY), "rb") as common:
             assert common.read() == text
 
 
 def test_a_checkpoint_can_replace_an_older_one(training: Training, tmp_path: Path) -> None:
     before = names(tmp_path)
     torch.save(torch.ones(2), "new.tmp")  # also before the first step
-    training.has_begun = True
+    training.files.begin_training()
     os.replace("new.tmp", "best.pt")
     assert torch.equal(torch.load("best.pt"), torch.ones(2))
     for _ in range(3):
@@ -127,7 +128,7 @@ def test_a_checkpoint_can_replace_an_older_one(training: Training, tmp_path: Pat
 
 def test_a_checkpoint_can_be_copied_linked_and_moved_from_a_temporary_file(training: Training, tmp_path: Path) -> None:
     before = names(tmp_path)
-    training.has_begun = True
+    training.files.begin_training()
     descriptor, temporary = tempfile.mkstemp()
     with os.fdopen(descriptor, "wb") as file:
         torch.save(torch.ones(2), file)
@@ -141,11 +142,9 @@ def test_a_checkpoint_can_be_copied_linked_and_moved_from_a_temporary_file(train
 
 def test_paths_can_be_keyword_arguments(training: Training, tmp_path: Path) -> None:
     before = names(tmp_path)
-    training.has_begun = True
-    with recorded_files() as written:
-        torch.save(obj=torch.ones(2), f="a.pt")
-        safetensors.torch.save_file({"x": torch.ones(3)}, filename="b.safetensors")
-    assert written == [Path("a.pt"), Path("b.safetensors")]
+    training.files.begin_training()
+    torch.save(obj=torch.ones(2), f="a.pt")
+    safetensors.torch.save_file({"x": torch.ones(3)}, filename="b.safetensors")
     os.rename(src="a.pt", dst="c.pt")
     assert len(torch.load(f="c.pt")) == 2
     with safetensors.safe_open("b.safetensors", "pt") as saved:
@@ -155,7 +154,7 @@ def test_paths_can_be_keyword_arguments(training: Training, tmp_path: Path) -> N
 
 def test_folders_of_checkpoints_can_be_moved_and_deleted(training: Training, tmp_path: Path) -> None:
     """Frameworks keep only the last checkpoints. The others must not fill the disk."""
-    training.has_begun = True
+    training.files.begin_training()
     os.makedirs("step-1.tmp/model")
     torch.save(torch.ones(2), "step-1.tmp/model/weights.pt")
     os.rename("step-1.tmp", "step-1")
@@ -164,26 +163,25 @@ def test_folders_of_checkpoints_can_be_moved_and_deleted(training: Training, tmp
     assert not names(training.folder)
 
 
-def test_results_can_be_in_the_folder_for_temporary_files(
-    training: Training, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_results_can_be_in_the_folder_for_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As with `--output_dir /tmp/results`. Compilers also write there, and other processes read their files."""
     monkeypatch.setattr(files, "TEMPORARY", tmp_path)
     monkeypatch.setattr(files, "SYSTEM_FOLDERS", (tmp_path,))
     monkeypatch.setattr(sys, "argv", ["train.py", f"--output_dir={tmp_path}/results"])
     for name in ("results", "compiler", "here"):
         (tmp_path / name).mkdir()
-    monkeypatch.chdir("here")
-    training.has_begun = True
-    for name in ("results", "compiler"):
-        (tmp_path / name / "file.txt").write_text("second")
+    monkeypatch.chdir(tmp_path / "here")
+    with (layer := FileLayer(Workplace(private=tmp_path / "own"))).active():
+        layer.begin_training()
+        for name in ("results", "compiler"):
+            (tmp_path / name / "file.txt").write_text("second")
     assert names(tmp_path / "results") == []
     assert names(tmp_path / "compiler") == ["file.txt"]
 
 
 def test_a_script_can_prepare_data_and_use_temporary_files(training: Training, tmp_path: Path) -> None:
     Path("data.txt").write_text("text")
-    training.has_begun = True
+    training.files.begin_training()
     Path(".cache").mkdir()
     Path(".cache/compiled").write_text("code")
     shutil.rmtree(".cache")
@@ -195,7 +193,9 @@ def test_a_library_in_c_can_read_what_datasets_has_cached(tmp_path: Path, monkey
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
     for folder, has_begun in (("data", False), ("hf", True)):
         os.mkdir(folder)
-        with own_files(tmp_path / "own", partial(bool, has_begun), 0.0):
+        with (layer := FileLayer(Workplace(private=tmp_path / "own"))).active():
+            if has_begun:
+                layer.begin_training()
             with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
                 Path(file.name).write_bytes(b"rows")
             shutil.move(file.name, f"{folder}/cache.arrow")
@@ -203,19 +203,19 @@ def test_a_library_in_c_can_read_what_datasets_has_cached(tmp_path: Path, monkey
 
 
 def test_the_place_of_the_model_is_known_after_it_was_moved(tmp_path: Path) -> None:
-    with recorded_files() as written:
+    with (layer := FileLayer()).active():
         torch.save(torch.ones(2), tmp_path / "new.tmp")
         os.replace(tmp_path / "new.tmp", tmp_path / "best.ckpt")
-        assert place_of_model(written) == tmp_path / "best.ckpt"
+        assert layer.place_of_model() == tmp_path / "best.ckpt"
         (tmp_path / "last").mkdir()
         with (tmp_path / "last" / "model").open("wb") as file:
             torch.save(torch.ones(2), file)
-        assert place_of_model(written) == tmp_path / "last" / "model"
+        assert layer.place_of_model() == tmp_path / "last" / "model"
 
 
 def test_another_copy_may_have_created_a_folder(tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
-    with common_folders(time.time() - 100):
+    with FileLayer(Workplace(started_at=time.time() - 100)).active():
         os.makedirs(tmp_path / "new")
-    with common_folders(time.time() + 100), pytest.raises(FileExistsError):
+    with FileLayer(Workplace(started_at=time.time() + 100)).active(), pytest.raises(FileExistsError):
         os.makedirs(tmp_path / "new")

@@ -18,11 +18,9 @@ class JournalPlace(NamedTuple):
 
     Attributes:
         folder: The absolute path of the folder with the journals.
-        is_writer: Whether the first script runs in the user's folder, and not in a private copy.
     """
 
     folder: str
-    is_writer: bool
 
     def save(self, temporary: Path) -> None:
         (temporary / NAME).write_text(json.dumps(self))

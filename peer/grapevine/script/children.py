@@ -24,7 +24,7 @@ import torch
 
 from grapevine.channel.variables import DAEMON, EVENTS, INPUT, UNUSED
 from grapevine.script.cluster import Cluster
-from grapevine.script.file_access.redirection import is_path
+from grapevine.script.file_access.paths import is_path
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.communicator import PeerNotNeeded
 from grapevine.system.own_process import command, print_notice

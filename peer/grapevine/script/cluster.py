@@ -25,6 +25,7 @@ from grapevine.script.daemon_connection import ClusterError, DaemonConnection, c
 from grapevine.script.devices.unsupported import unsupported_device, watching_devices
 from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.file_access.listing_order import common_order, sorted_order
+from grapevine.script.file_wiring import begin_files, following
 from grapevine.script.global_hooks import (
     AFTER_STEP,
     hooked,
@@ -166,6 +167,8 @@ class Cluster:
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self.context.builds_same_models = has_seed or self.context.optimizers is None
         self._patches.callback(forget_constants)
+        if not self.context.is_whole_process:
+            self._patches.enter_context(self.context.files.active())
         if self.context.scope is not None:
             self._patches.enter_context(self.context.scope.active())
         self._patches.enter_context(group_of_one())
@@ -186,11 +189,17 @@ class Cluster:
             self._patches.enter_context(common_order(self._calls.agree))  # other hosts can have other file systems
         if request.splits_loader and not request.is_gossip:
             self.split_loader()
-            return
-        if request.is_gossip:
+        elif request.is_gossip:
             self._calls.hand_over()
-            self._engine = GossipLoop(self.context)
-        self._engine.activate()
+            self._use(GossipLoop(self.context))
+        else:
+            self._use(self._calls)
+        begin_files(self.context, self._calls.agree)
+
+    def _use(self, engine: Engine) -> None:
+        self._engine = engine
+        engine.activate()
+        self._patches.enter_context(following(self.context, engine))
 
     def _train_alone(self, device: torch.device) -> None:
         """Leave the cluster and remove all patches, because the script uses an unsupported device.
@@ -219,8 +228,7 @@ class Cluster:
                 "--trusted-network: this option has no effect with grapevine.part; leave it out", ExitCode.CONFIG
             )
         self._calls.hand_over()
-        self._engine = SplitLoop(self.context)
-        self._engine.activate()
+        self._use(SplitLoop(self.context))
 
     # for the process of the script
 
@@ -231,6 +239,7 @@ class Cluster:
 
     def lend(self) -> tuple[str, list[int]]:
         """Return the address with which a child process takes over the daemon connections, and the descriptors that it must inherit."""
+        self.context.files.lend()
         return self._daemon.lend(self._calls.connection, joins=not self._request.is_gossip)
 
     def blame(self, error: BaseException) -> BaseException:
@@ -238,7 +247,7 @@ class Cluster:
         return self._engine.blame(error)
 
     def reached(self) -> ReachedStep:
-        return ReachedStep(self.steps, self._calls.files.originals(), self._engine.missing_sites)
+        return ReachedStep(self.steps, self.context.files.unsaved(), self._engine.missing_sites)
 
     # for the user
 
@@ -336,7 +345,11 @@ class Cluster:
         closed_at, saved = time.monotonic(), self._engine.saved_seconds
         self._engine.close(is_complete=is_complete)
         failure = self._engine.failure
-        self._calls.disconnect(has_succeeded=is_complete and failure is None and not stop_signals.received)
+        try:
+            self.context.files.finish(has_succeeded=is_complete and failure is None and not stop_signals.received)
+        except ClusterError as error:
+            failure = failure or error
+        self._calls.connection.close()
         self._patches.close()
         if is_complete and self._daemon.is_open:
             self._daemon.finish(lambda: None)

@@ -11,9 +11,11 @@ from pathlib import Path
 
 from torch.optim.optimizer import Optimizer
 
+from grapevine.channel.events import FilesWithWrongWeights, emit
 from grapevine.checkpoints.script_checkpoints import has_checkpoints
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.file_access.layer import FileLayer, ScriptPosition
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.recovery.skip_clock import SkipClock
 from grapevine.script.recovery.sources import SourceDigests
@@ -36,8 +38,8 @@ class ScriptContext:
         start_seconds: The startup time that Grapevine adds.
         builds_same_models: Whether all peers build equal models, so that frozen weights need no copy.
         is_alone: Whether the script has left the cluster because of an unsupported device.
-        on_first_step: Called when training begins.
         inventory: The training state outside the optimizers.
+        files: The file layer. An engine reports to it through `Engine.position`.
     """
 
     daemon: DaemonConnection
@@ -53,8 +55,8 @@ class ScriptContext:
     start_seconds: float = 0.0
     builds_same_models: bool = False
     is_alone: bool = False
-    on_first_step: Callable[[], object] = lambda: None
     inventory: Inventory = field(default_factory=Inventory)
+    files: FileLayer = field(default_factory=FileLayer)
 
     @property
     def is_whole_process(self) -> bool:
@@ -80,7 +82,7 @@ class ScriptContext:
 
     def begin_training(self) -> None:
         """Prepare the first step. Each engine calls this."""
-        self.on_first_step()
+        self.files.begin_training()
         if self.builds_same_models:
             record_constants()
         self.inventory.accepts_changes = self.request.resumes_changed
@@ -113,6 +115,11 @@ class Engine(ABC):
     @abstractmethod
     def steps(self) -> int:
         """The number of optimizer steps with the cluster."""
+
+    @property
+    @abstractmethod
+    def position(self) -> ScriptPosition:
+        """How far the script is, and whether it replays steps. Reading it has no side effects."""
 
     @property
     @abstractmethod
@@ -154,6 +161,13 @@ class Engine(ABC):
     def blame(self, error: BaseException) -> BaseException:
         """Return the error to report for a failed script."""
         return error
+
+    def before_save(self) -> None:  # noqa: B027
+        """Bring the weights up to date, because the script may save them now."""
+
+    def see_stale_read(self, name: str) -> None:
+        """Handle a file with the weights of a replay, which the script reads after it has caught up."""
+        emit(FilesWithWrongWeights([name]))
 
     def end_loop(self) -> None:  # noqa: B027
         """Continue with the cluster's common model, if the peers have different ones."""

@@ -19,7 +19,6 @@ import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from importlib.machinery import SourceFileLoader
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -50,15 +49,15 @@ from grapevine.script import stop_signals
 from grapevine.script.children import Children
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, connect
+from grapevine.script.file_access.layer import FileLayer, Workplace
 from grapevine.script.file_access.listing_order import original_order
-from grapevine.script.file_access.redirection import common_folders, own_files, place_of_model, recorded_files
+from grapevine.script.file_access.policy import paused
 from grapevine.script.loader.batches import TrainingComplete
 from grapevine.script.progress import counted_steps
 from grapevine.script.shared_calls.communicator import PeerNotNeeded
 from grapevine.script.standard_input import common_input
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.script.user_code import OWN_FOLDER
-from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
 
@@ -182,7 +181,8 @@ def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: 
             report()
             time.sleep(0 if daemon else WATCH_SECONDS)
     if folder is not None:
-        shutil.rmtree(folder, ignore_errors=True)
+        with paused(), suppress(OSError):  # the script still runs, and must not find half of its private copy
+            shutil.rmtree(folder.rename(f"{folder}-{os.getpid()}"), ignore_errors=True)
     os._exit(ExitCode.LOST)
 
 
@@ -246,11 +246,11 @@ def main() -> NoReturn:
     started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)
     if WARNINGS in own:
         _record_warnings(own[WARNINGS])
-    cluster, children, code, written, reporting = None, None, 1, list[Path](), threading.Lock()
+    cluster, children, code, reporting = None, None, 1, threading.Lock()
     count_steps: Callable[[int], object] = id
 
     def report() -> None:
-        with reporting:
+        with reporting, paused():
             if cluster is not None and cluster.has_trained and not int(number):
                 cluster.reached().save(folder)
                 count_steps(cluster.steps)
@@ -272,24 +272,22 @@ def main() -> NoReturn:
             cluster.context.num_cores = int(own.get(CORES, 0))
             if INPUT in own:
                 stack.enter_context(common_input(own[INPUT], own[FILES], is_first=not int(number)))
-            if PRIVATE in own:
-                files = own_files(Path(own[PRIVATE], OUTSIDE), partial(getattr, cluster, "has_trained"), started_at)
-                cluster.context.on_first_step = stack.enter_context(files).begin
+            private = Path(own[PRIVATE]) if PRIVATE in own else None
+            workplace = Workplace(words, folder, private, started_at, int(number), is_child=bool(unused))
+            files = cluster.context.files = FileLayer(workplace, cluster.context.request.checkpoint)
+            stack.enter_context(files.active())
+            if private:
                 stack.enter_context(original_order())
-            if not int(number):
-                written = stack.enter_context(recorded_files())
             if STEPS in own and not int(number):
                 count_steps = stack.enter_context(counted_steps(own[STEPS]))
                 stack.callback(report)
-            if started_at:
-                stack.enter_context(common_folders(started_at))
             children = Children(cluster, [number, request], own, folder)
             stack.enter_context(children.watched())
             stack.enter_context(stop_signals.noticed_signals(receipts))
             cluster.activate()
             own_start = time.time() - LAUNCHED_AT if unused else time.monotonic() - cluster.context.began_at
             cluster.context.start_seconds = max(own_start - import_seconds, 0.0)
-            run(words, is_module=kind == "module")
+            run(files.words(), is_module=kind == "module")
             code = 0
         except BaseException as error:
             code = _report_end(error, cluster, hint)
@@ -312,7 +310,7 @@ def main() -> NoReturn:
     if is_unused or (children is not None and children.has_trained):
         sys.exit(code)
     if cluster is not None and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained)):
-        _summarize(cluster, words[0], place_of_model(written))
+        _summarize(cluster, words[0], cluster.context.files.place_of_model())
     sys.exit(code)
 
 

@@ -74,10 +74,12 @@ def test_a_run_resumes_with_more_peers_and_exports_its_weights(machine: Start, f
     assert "skips the steps before it" in output
     assert weights(output) == plain, output
     assert (folder / "epoch-1.pt").read_bytes() == earlier
-    assert "weights of other steps: epoch-0.pt" in output
+    assert "absent: epoch-0.pt" in output
+    assert not (folder / "epoch-0.pt").exists()
     assert "step 80" in machine("grapevine", "export", "saved", "--save", "new.safetensors").finish()
-    for exported, saved in (("old.safetensors", "epoch-0.pt"), ("new.safetensors", "model.pt")):
-        torch.testing.assert_close(load_file(folder / exported), dict(torch.load(folder / saved)), rtol=0, atol=0)
+    old, new = (load_file(folder / f"{name}.safetensors") for name in ("old", "new"))
+    torch.testing.assert_close(new, dict(torch.load(folder / "model.pt")), rtol=0, atol=0)
+    assert not all(torch.equal(old[name], new[name]) for name in new)
 
 
 def test_skipped_batches_are_not_loaded(machine: Start, folder: Path, plain: object) -> None:

@@ -85,7 +85,7 @@ class Workplaces:
         numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))
         if self._journals is not None:
             with suppress(OSError):
-                JournalPlace(str(self._journals), is_writer=0 not in numbers).save(self._folder)
+                JournalPlace(str(self._journals)).save(self._folder)
         if not numbers or self._is_stopped():
             return
         archive = self._folder / "start.tar" if shared is None else shared.archive

@@ -1,90 +1,213 @@
-"""Lists and patches the functions with which a script reads and writes files. Each file guard patches some of these groups."""
+"""Patches the file functions, and translates each call once into an operation of a `FilePolicy`.
+
+No such list is complete. A private copy isolates the other writers, as long as they use paths inside it.
+"""
 
 from __future__ import annotations
 
 import builtins
-import glob
-import inspect
 import io
 import os
 import shutil
+import sqlite3
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from functools import wraps
-from types import ModuleType
-from typing import Any, Final, TypeAlias
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any, Final, NamedTuple
 
 import safetensors.torch
 import torch
 
+from grapevine.script.file_access.listing_order import Entries, PlacedEntry, patchable_glob
+from grapevine.script.file_access.paths import is_path
+from grapevine.script.file_access.policy import Delete, FilePolicy, Read, Write, this_thread
 from grapevine.script.patching import Method, patched
 
-Functions: TypeAlias = tuple[tuple[ModuleType, str], ...]
-
-SAVE_TORCH: Final[Functions] = ((torch, "save"),)
-SAVE: Final[Functions] = (*SAVE_TORCH, (safetensors.torch, "save_file"))
-LOAD: Final[Functions] = ((torch, "load"), (safetensors.torch, "load_file"), (safetensors, "safe_open"))
-#: A program can import `save_file` and `load_file` before it joins. They call these two functions.
-INNER_SAVE: Final[Functions] = ((safetensors.torch, "serialize_file"),)
-INNER_LOAD: Final[Functions] = ((safetensors.torch, "safe_open"),)
-OPEN: Final[Functions] = ((io, "open"), (builtins, "open"))
-OPEN_DESCRIPTOR: Final[Functions] = ((os, "open"),)
-METADATA: Final[Functions] = tuple((os, name) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name))
-EXISTENCE: Final[Functions] = ((os, "lstat"), (os, "access"))
-LIST: Final[Functions] = ((os, "listdir"), (os, "scandir"))
-MOVE: Final[Functions] = ((os, "replace"), (os, "rename"))
-DELETE: Final[Functions] = ((os, "remove"), (os, "unlink"), (shutil, "rmtree"))
-DELETE_FOLDER: Final[Functions] = ((os, "rmdir"),)
-LINK: Final[Functions] = ((os, "symlink"),)
-MAKE_FOLDER: Final[Functions] = ((os, "mkdir"),)
-MAKE_TEMPORARY_FOLDER: Final[Functions] = ((tempfile, "mkdtemp"),)
-
-#: The parameter names of the save functions of torch and safetensors: first the content, then the path.
-SAVE_ARGUMENTS: Final = ("obj", "tensors", "f", "filename")
-#: A file counts as text if there is no null byte within this many leading bytes.
-TEXT_BYTES: Final = 1 << 16
+#: SQLite opens every database for writing. A larger one than this is probably a data set, so it is not copied.
+MAX_DATABASE_BYTES: Final = 256 << 20
 
 
-def is_binary(path: Any) -> bool:
-    """Return whether this is a readable file that is not text."""
-    if os.path.isfile(path):
-        with suppress(OSError), io.FileIO(path) as file:
-            return b"\0" in file.read(TEXT_BYTES)
-    return False
+def _read(how: Read, policy: FilePolicy, old: Method, path: Any, /, *args: Any, **options: Any) -> Any:
+    if not _is_name(path):
+        return old(path, *args, **options)
+    how = how if options.get("follow_symlinks", True) else "link"
+    try:
+        return old(policy.read(path, how), *args, **options)
+    except FileNotFoundError as error:
+        if (found := policy.find_missing(path, how)) is None:
+            error.filename = error.filename and os.fspath(path)
+            raise
+    return old(found, *args, **options)
+
+
+def _load(policy: FilePolicy, old: Method, source: Any, /, *args: Any, **options: Any) -> Any:
+    if is_path(source):
+        return _read("content", policy, old, source, *args, **options)
+    return policy.load_from_stream(lambda stream: old(stream, *args, **options), source)
+
+
+def _write(how: Write, policy: FilePolicy, old: Method, path: Any, /, *args: Any, **options: Any) -> Any:
+    if not options.get("follow_symlinks", True):
+        return _read("link", policy, old, path, *args, **options)
+    return old(policy.write(path, how) if _is_name(path) else path, *args, **options)
+
+
+def _save(policy: FilePolicy, old: Method, content: Any, target: Any, /, *args: Any, **options: Any) -> Any:
+    if is_path(target):
+        return old(content, policy.write(target, "model"), *args, **options)
+    return policy.save_to_stream(lambda stream: old(content, stream, *args, **options), target)
+
+
+def _open(policy: FilePolicy, old: Method, path: Any, /, mode: str = "r", *args: Any, **options: Any) -> Any:
+    if options.get("opener") is not None:  # it calls `os.open`, perhaps with another path
+        this_thread.is_paused = False
+        return old(path, mode, *args, **options)
+    if not (_is_name(path) and {*mode} & {*"wxa+"}):
+        return _read("content", policy, old, path, mode, *args, **options)
+    how: Write = "append" if "a" in mode else "update" if "r" in mode else "binary" if "b" in mode else "text"
+    file = old(policy.write(path, how), mode, *args, **options)
+    policy.opened(file, path, how)
+    return file
+
+
+def _open_descriptor(policy: FilePolicy, old: Method, path: Any, flags: int, /, *args: Any, **options: Any) -> Any:
+    if not flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+        return _read("status", policy, old, path, flags, *args, **options)
+    descriptor = _write("descriptor", policy, old, path, flags, *args, **options)
+    if flags & os.O_EXCL:
+        policy.created_exclusively(path)
+    return descriptor
+
+
+def _connect(policy: FilePolicy, old: Method, path: Any, /, *args: Any, **options: Any) -> Any:
+    is_file = _is_name(path) and not os.fsdecode(path).startswith((":memory:", "file:"))
+    if is_file and os.path.isfile(found := policy.read(path, "status")) and os.path.getsize(found) > MAX_DATABASE_BYTES:
+        return old(found, *args, **options)
+    return old(policy.write(path, "update") if is_file else path, *args, **options)
+
+
+def _make_temporary_folder(policy: FilePolicy, old: Method, /, *args: Any, **options: Any) -> Any:
+    this_thread.is_paused = False
+    path = old(*args, **options)
+    this_thread.is_paused = True
+    policy.created_exclusively(path)
+    return path
+
+
+def _list(policy: FilePolicy, old: Method, /, path: Any = ".", *, has_status: bool) -> Any:
+    if not _is_name(path := "." if path is None else path):
+        return old(path)
+    if (entries := policy.entries(path)) is None:
+        return old(path)
+    convert = os.fsencode if isinstance(path, bytes) else str
+    if has_status:
+        return Entries([PlacedEntry(path, convert(name), stored) for name, stored in entries.items()])
+    return [*map(convert, entries)]
+
+
+def _move(policy: FilePolicy, old: Method, source: Any, target: Any, /, **options: Any) -> None:
+    policy.move(partial(old, **options), source, target)
+
+
+def _delete(how: Delete, policy: FilePolicy, old: Method, path: Any, /, *args: Any, **options: Any) -> None:
+    if _is_name(path):
+        policy.delete(lambda path: old(path, *args, **options), path, how)
+    else:
+        old(path, *args, **options)
+
+
+def _link(policy: FilePolicy, old: Method, source: Any, path: Any, /, *args: Any, **options: Any) -> None:
+    policy.link(lambda *paths: old(*paths, *args, **options), source, path)
+
+
+def _hard_link(policy: FilePolicy, old: Method, source: Any, path: Any, /, **options: Any) -> None:
+    policy.read(source, "content")
+    old(policy.write(source, "metadata"), policy.write(path, "binary"), **options)
+
+
+def _make_folder(policy: FilePolicy, old: Method, path: Any, /, *args: Any, **options: Any) -> None:
+    policy.make_folder(lambda path: old(path, *args, **options), path)
+
+
+def _enter(policy: FilePolicy, old: Method, path: Any, /) -> None:
+    if _is_name(path):
+        policy.enter(old, path)
+    else:
+        old(path)
+
+
+def _is_name(value: Any) -> bool:
+    return is_path(value) and bool(os.fspath(value))
+
+
+class Translation(NamedTuple):
+    """Functions of one module or class, their handler, and the names of the leading parameters that it takes by position."""
+
+    owner: Any
+    names: str
+    handle: Method
+    parameters: str = "path"
+
+
+TRANSLATIONS: Final = (
+    Translation(torch, "save", _save, "obj f"),
+    Translation(torch.jit, "save", _save, "m f"),
+    Translation(torch.jit.RecursiveScriptModule, "save", _save, "self f"),  # type: ignore[attr-defined]
+    Translation(torch.export, "save", _save, "ep f"),
+    *(Translation(owner, "load", _load, "f") for owner in (torch, torch.jit, torch.export)),
+    # A program can import `save_file` and `load_file` before it joins. They call `serialize_file` and `safe_open`.
+    Translation(safetensors.torch, "save_file serialize_file", _save, "tensors filename"),
+    Translation(safetensors.torch, "load_file safe_open", _load, "filename"),
+    Translation(safetensors, "safe_open", _load, "filename"),
+    *(Translation(owner, "connect", _connect, "database") for owner in (sqlite3, sqlite3.dbapi2)),
+    *(Translation(owner, "open", _open, "file") for owner in (io, builtins)),
+    Translation(os, "open", _open_descriptor, "path flags"),
+    Translation(os, "stat access listxattr", partial(_read, "status")),
+    Translation(os, "lstat readlink", partial(_read, "link")),
+    Translation(os, "chmod utime", partial(_write, "metadata")),
+    Translation(os, "truncate", partial(_write, "update")),
+    Translation(os, "listdir", partial(_list, has_status=False), ""),
+    Translation(os, "scandir", partial(_list, has_status=True), ""),
+    Translation(os, "replace rename", _move, "src dst"),
+    Translation(os, "remove unlink", partial(_delete, "file")),
+    Translation(os, "rmdir", partial(_delete, "folder")),
+    Translation(shutil, "rmtree", partial(_delete, "tree")),
+    Translation(os, "symlink", _link, "src dst"),
+    Translation(os, "link", _hard_link, "src dst"),
+    Translation(os, "mkdir", _make_folder),
+    Translation(os, "chdir", _enter),
+    Translation(tempfile, "mkdtemp", _make_temporary_folder, ""),
+)
 
 
 @contextmanager
-def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterator[None]:
-    """Patch groups of functions inside a `with` block. Each group's wrapper takes an original function and returns its replacement."""
+def translated(policy: FilePolicy) -> Iterator[None]:
+    """Send the file operations of this process to a policy inside a `with` block."""
+
+    def wrap(translation: Translation, old: Method) -> Method:
+        parameters = translation.parameters.split()
+
+        @wraps(old)
+        def new(*args: Any, **options: Any) -> Any:
+            if this_thread.is_paused:
+                return old(*args, **options)
+            while len(args) < len(parameters) and parameters[len(args)] in options:
+                args = (*args, options.pop(parameters[len(args)]))
+            has_descriptor = options and any(value is not None for name, value in options.items() if "dir_fd" in name)
+            if has_descriptor or len(args) < len(parameters):
+                return old(*args, **options)
+            try:
+                this_thread.is_paused = True
+                return translation.handle(policy, old, *args, **options)
+            finally:
+                this_thread.is_paused = False
+
+        return new
+
     with ExitStack() as stack:
-        for functions, wrap in wrappers.items():
-            for module, name in functions:
-                stack.enter_context(patched(module, name, wrap))
+        for each in TRANSLATIONS:
+            for name in filter(partial(hasattr, each.owner), each.names.split()):
+                stack.enter_context(patched(each.owner, name, partial(wrap, each)))
+        stack.enter_context(patchable_glob())
         yield
-
-
-@contextmanager
-def patchable_glob() -> Iterator[None]:
-    """Let `Path.glob` call the current functions of `os` inside a `with` block. Python 3.13 binds them at import."""
-
-    def look_up(old: Method) -> Method:
-        return lambda *args, **options: getattr(os, old.__name__)(*args, **options)
-
-    globber = getattr(glob, "_StringGlobber", None)
-    with ExitStack() as stack:
-        for name in ("scandir", "lstat"):
-            if inspect.isbuiltin(getattr(globber, name, None)):
-                stack.enter_context(patched(globber, name, look_up))
-        yield
-
-
-def by_position(function: Method, *names: str) -> Method:
-    """Wrap a function so that it receives the named arguments positionally, even if the caller passes keywords."""
-
-    @wraps(function)
-    def new(*args: Any, **options: Any) -> Any:
-        first = [options.pop(name) for name in names if name in options]
-        return function(*args, *first, **options)
-
-    return new

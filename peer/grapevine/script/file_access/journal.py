@@ -1,161 +1,260 @@
-"""Records on disk how a run has changed the script's files, so that a restarted peer can rewind them (rewind.py).
+"""Records on disk how a run has changed the script's files, so that a restarted peer can tell them from all others.
 
-Each run has a folder with an append-only list of events, and with backups of the files from which the run began. In a shared
-folder, each host that may take over has a list of its own, because appends of several hosts are not atomic on NFS."""
+Each run has a folder with a listing from its start, a list of events, and backups of the files from which it began. In a shared
+folder, each host that may take over has a list of its own, because appends of several hosts are not atomic on NFS.
+
+The events cover only the patched functions. So each process also records its session: the time in which it wrote to the user's folder, and
+the step that it reached. A file that changed outside all sessions is foreign.
+"""
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import shutil
-import stat
+import threading
 from contextlib import suppress
-from os import listdir, lstat, replace, utime  # bound at import, because the script gets patched versions
 from pathlib import Path
 from typing import Final, Literal
 
-from grapevine.script.file_access.functions import is_binary
-from grapevine.system.mirror import in_mirror, original
+from grapevine.script.file_access import disk
+from grapevine.script.file_access.paths import is_inside
+from grapevine.script.file_access.survey import Survey
+from grapevine.system.mirror import in_mirror
+from grapevine.system.own_process import print_warning
 
-#: "created": the path did not exist when the run began. "backed up": the journal has its first version. "saving", "saved": the script
-#: begins or has finished a binary file. "incomplete": a fast-forward has created this folder, so it lacks the weights.
-Event = Literal["created", "backed up", "saving", "saved", "incomplete"]
+#: "created": the path did not exist when the run began. "found": it existed, with this size. "backed up": its first version is kept.
+#: "saving", "saved": the script begins or has finished it. "outdated": a replay has withheld a newer version. "incomplete": a replay
+#: has created this folder, but withheld its files. "training": the first step begins.
+Event = Literal["created", "found", "backed up", "saving", "saved", "outdated", "incomplete", "training"]
 EVENTS: Final = "events.jsonl"
+START: Final = "start.json"
+BEAT_SECONDS: Final = 0.25
+#: A session may have lasted this many nanoseconds beyond its last heartbeat.
+SLACK: Final = 10**9
 
 
 class FileJournal:
-    """The journal of one run. All paths are absolute, and outside of private copies.
+    """The journal of one run. All paths are absolute, and outside of private copies. Times are nanoseconds of the file system's clock.
 
     Attributes:
-        folder: Where this journal is stored. Its siblings are the journals of earlier runs of the same command.
-        created: The paths that did not exist when the run began.
+        folder: Where this journal is stored.
+        start: The names and sizes in each listed folder when the run began. Journals of version 0.3.0 have none, and no sessions.
+        created: The paths that the patched functions have created.
         backups: The first version of each path that the script has read at its start and changed later.
-        incomplete: The folders that a fast-forward has created, in this run or the previous one.
-        saved: The binary files that the training has written.
-        last_save: The number of training calls before the newest binary file.
-        last_step: The number of optimizer steps before it.
-        is_standby: Whether this process runs in a private copy that is published if the writing host fails.
+        incomplete: The folders that lack the files of a replay.
+        written: The files that the patched functions have written.
+        saved: The label (earlier_files.py) and the time of each finished file.
+        outdated: The time of each file of which a newer version was withheld.
+        last_step: The last step that has written to the user's folder.
+        began_at: When the run began, or 0 if that is unknown.
+        trained_at: When its first step began.
     """
 
-    def __init__(self, folder: Path, *, is_standby: bool = False) -> None:
-        self.folder = folder
-        self.is_standby = is_standby
+    def __init__(self, folder: Path, home: Path, *, is_standby: bool = False) -> None:
+        self.folder, self._home = folder, home
+        self.start: dict[Path, dict[str, int]] = {}
         self.created: set[Path] = set()
         self.backups: dict[Path, Path] = {}
         self.incomplete: set[Path] = set()
-        self.saved: set[Path] = set()
-        self.last_save = self.last_step = 0
-        self._home = original(Path.cwd())
-        self._versions: dict[Path, tuple[int, int]] = {}
+        self.written: set[Path] = set()
+        self.saved: dict[Path, tuple[str, int]] = {}
+        self.outdated: dict[Path, int] = {}
+        self.last_step = self.began_at = self.trained_at = 0
+        self._times: set[int] = set()  # of the finished files, which keep them when they are moved
+        self._sizes: dict[Path, int] = {}
+        self._sessions: list[tuple[int, int]] = []
+        self._session: Session | None = None
+        self._is_moved = False  # a copy of the folder may have other times
+        self._is_silent = is_standby  # a standby can outlast the journal
         self._events = folder / (f"standby-{os.urandom(8).hex()}-{EVENTS}" if is_standby else EVENTS)
-        lists = sorted(folder.glob(f"*{EVENTS}"), reverse=True)  # that of the writing host comes last
-        self._exists = bool(lists)
-        for events in lists:
+        with suppress(OSError, ValueError):
+            self.began_at, inode, listing = json.loads((folder / START).read_bytes())
+            self.start = {home / name: sizes for name, sizes in listing.items()}
+            self._is_moved = inode != home.stat().st_ino
+        for events in sorted(folder.glob(f"*{EVENTS}"), reverse=True):  # that of the writing host comes last
             with suppress(OSError), events.open("rb") as lines:
                 for line in lines:
                     with suppress(ValueError, TypeError):  # a crash can tear a line
                         self._apply(*json.loads(line))
-        if not self._exists:
-            for events in folder.parent.glob(f"*/{EVENTS}"):
-                self.incomplete |= FileJournal(events.parent).incomplete
-            # The user may have copied the weights from another host, or continued with plain `python`.
-            self.incomplete = {each for each in self.incomplete if not any(map(is_binary, tree(each)))}
-            self.created |= self.incomplete
+        for path in folder.glob("session-*"):
+            with suppress(OSError, ValueError):
+                began_at, step = map(int, path.read_bytes().split())
+                self._sessions.append((began_at, disk.modification_time(path)))
+                self.last_step = max(self.last_step, step)
 
-    def add(self, event: Event, path: Path, call: int = 0, step: int = 0) -> None:
-        """Append an event. The first one deletes the journals of earlier runs. Raises OSError."""
-        self._create()
-        name = str(path.relative_to(self._home) if path.is_relative_to(self._home) else path)
-        modified_at = modification_time(path) if event == "saved" else 0
-        with io.FileIO(self._events, "a") as file:
-            file.write(b"\n" + json.dumps([event, name, call, modified_at, step]).encode())
-        self._apply(event, name, call, modified_at, step)
+    # questions
+
+    def size_at_start(self, path: Path) -> int | None:
+        """Return the size of a file when the run began, 0 if it did not exist, or None if that is unknown."""
+        if any(map(self.is_new, (path, *path.parents))):
+            return 0
+        return self.start.get(path.parent, {}).get(path.name, self._sizes.get(path))
+
+    def is_new(self, path: Path) -> bool:
+        return path in self.created or path.name not in self.start.get(path.parent, (path.name,))
+
+    def is_own(self, path: Path) -> bool:
+        """Return whether the run was the last to write a file."""
+        if not (at := disk.modification_time(path)):
+            return False
+        if self._is_moved or not self.began_at:
+            return path in self.written or any(map(self.is_new, (path, *path.parents)))
+        label, saved_at = self.saved.get(path, ("", 0))
+        slack = 0 if label and disk.is_binary(path) else SLACK
+        is_unchanged = path not in self.written and at <= self.began_at and not self.is_new(path)
+        has_copied_time = path in self.written and not saved_at and at < self.began_at
+        is_in_session = any(first <= at <= last + slack for first, last in self._sessions)
+        return at in self._times or has_copied_time or (is_in_session and not is_unchanged)
+
+    def is_foreign(self, path: Path) -> bool:
+        """Return whether something else has written a file while the run was interrupted."""
+        at = disk.modification_time(path)
+        if self._is_moved or not 0 < self.began_at < at or not self._sessions or not disk.is_file(path):
+            return False
+        return (self._session is None or at < self._session.began_at) and not self.is_own(path)
+
+    def labels(self) -> dict[str, Path]:
+        """Return the finished files that are still unchanged, by their labels."""
+        return {
+            label: path
+            for path, (label, at) in self.saved.items()
+            if label and (now := disk.modification_time(path)) and (now == at or self._is_moved)
+        }
+
+    # changes
+
+    def begin_run(self, found: Survey) -> None:
+        """Create the journal, with a listing of the script's folders."""
+        self.start = {folder: {name: each.st_size for name, each in names.items()} for folder, names in found.items()}
+        listing = {self._name(folder): sizes for folder, sizes in self.start.items()}
+        try:
+            self.folder.mkdir(0o700, parents=True, exist_ok=True)
+            self.began_at = self.now()
+            (self.folder / START).write_text(json.dumps([self.began_at, self._home.stat().st_ino, listing]))
+        except OSError as error:
+            self._warn(error)
+
+    def now(self) -> int:
+        with suppress(OSError):
+            self._events.touch()
+        return disk.modification_time(self._events)
+
+    def reach(self, step: int) -> None:
+        """Record that this step writes to the user's folder. The first call begins a session."""
+        try:
+            self._session = self._session or Session(self.folder / f"session-{os.urandom(8).hex()}")
+            self._session.reach(step)
+        except OSError as error:
+            self._warn(error)
+
+    def close(self) -> None:
+        if self._session is not None:
+            self._session.close()
+
+    def add(self, event: Event, path: Path, detail: int | str = 0, at: int = 0) -> None:
+        """Append an event. `detail` is a size or a label."""
+        line = event, self._name(path), detail, at, 0
+        self._apply(*line)
+        try:
+            with self._events.open("ab", buffering=0) as file:
+                file.write(b"\n" + json.dumps(line).encode())
+        except OSError as error:
+            self._warn(error)
 
     def back_up(self, path: Path) -> None:
-        """Keep the current version of a file, or of a folder with its contents. Raises OSError."""
-        if self.is_standby and self._backup_of(path).is_file():
-            self.add("backed up", path)  # the writing host may have changed the original since
-        for each in tree(path):
-            if each not in self.backups and each not in self.created:
-                self._create()
-                # The script may have deleted the target of a link already.
-                copy_entry(self.backups.get(each.resolve(), each), self._backup_of(each), overwrite=False)
-                self.add("backed up", each)
+        """Keep the current version of a file, or of a folder with its contents."""
+        try:
+            for each in disk.tree(path):
+                if each in self.backups or self.is_new(each):
+                    continue
+                # The script may have deleted the target of a link already, and the writing host may have changed the original.
+                source, backup = self.backups.get(each.resolve(), each.resolve()), self._stored("", each)
+                if disk.is_folder(each):
+                    backup.mkdir(parents=True, exist_ok=True)
+                elif not os.path.lexists(backup) and source.exists():
+                    disk.put(each if source.is_dir() else source, backup)
+                if os.path.lexists(backup):
+                    self.add("backed up", each)
+        except OSError as error:
+            self._warn(error)
 
-    def has_version(self, path: Path, call: int) -> bool:
-        """Return whether the disk has the complete file that the script saved after this training forward pass."""
-        return path in self._versions and self._versions[path] == (call, modification_time(path))
+    def place_for_replaced(self, path: Path) -> Path:
+        """Return where to keep the version of a file that a replay replaces."""
+        return self._stored("replaced", path)
 
-    def _create(self) -> None:
-        if self._exists:
-            return
-        self.folder.mkdir(0o700, parents=True, exist_ok=True)
-        self._exists = True
-        for each in [*self.incomplete]:
-            self.add("incomplete", each)
-        for name in {*listdir(self.folder.parent)} - {self.folder.name}:
-            shutil.rmtree(self.folder.parent / name, ignore_errors=True)
+    def discard(self) -> None:
+        """Delete the journal of an earlier run, and its empty folders, from which a script might try to resume."""
+        for each in sorted(self.incomplete, reverse=True):
+            with suppress(OSError):
+                each.rmdir()
+        shutil.rmtree(self.folder, ignore_errors=True)
 
-    def _backup_of(self, path: Path) -> Path:
-        if path.is_relative_to(self._home):
-            return self.folder / "relative" / path.relative_to(self._home)
-        return in_mirror(self.folder / "absolute", path)
+    def _name(self, path: Path) -> str:
+        return str(path.relative_to(self._home) if is_inside(path, self._home) else path)
 
-    def _apply(self, event: Event, name: str, call: int, modified_at: int, step: int) -> None:
+    def _stored(self, kind: str, path: Path) -> Path:
+        if is_inside(path, self._home):
+            return self.folder / kind / "relative" / path.relative_to(self._home)
+        return in_mirror(self.folder / kind / "absolute", path)
+
+    def _apply(self, event: Event, name: str, detail: int | str, at: int, step: int) -> None:
         path = self._home / name
-        if event == "created":
-            self.created.add(path)
-        elif event == "incomplete":
-            self.created.add(path)
-            self.incomplete.add(path)
-        elif event == "backed up":
-            self.backups[path] = self._backup_of(path)
-        elif event == "saving":
-            self.saved.add(path)
-            self.last_save = max(self.last_save, call)
-            self.last_step = max(self.last_step, step)
-            self.incomplete -= {path, *path.parents}
-        elif modified_at:
-            self._versions[path] = call, modified_at
+        match event:
+            case "created":
+                self.created.add(path)
+            case "incomplete":
+                self.incomplete.add(path)
+            case "found":
+                self._sizes[path] = int(detail)
+            case "backed up":
+                self.backups[path] = self._stored("", path)
+            case "saving":
+                self.written.add(path)
+                self.saved.pop(path, None)
+                self.last_step = max(self.last_step, step)  # version 0.3.0 has the step here
+            case "saved":
+                self.written.add(path)
+                self._times.add(at)
+                self.saved[path] = detail if isinstance(detail, str) else "", at
+            case "outdated":
+                self.outdated[path] = at
+            case "training":
+                self.trained_at = self.trained_at or at
+
+    def _warn(self, error: OSError) -> None:
+        if not self._is_silent:
+            self._is_silent = True
+            print_warning(
+                f"can't write into {self.folder.parent}: {error.strerror}. "
+                "If the script resumes from its own checkpoint, this peer can't rejoin after a restart"
+            )
 
 
-def is_folder(path: Path) -> bool:
-    """Return whether the disk has a folder, and not a link, at this path."""
-    with suppress(OSError):
-        return stat.S_ISDIR(lstat(path).st_mode)
-    return False
+class Session:
+    """A file with the start time and the current step of a process. Its modification time is a heartbeat. Raises OSError."""
 
+    def __init__(self, path: Path) -> None:
+        self._file = path.open("wb", buffering=0)
+        self.began_at, self._step = disk.modification_time(path), 0
+        self._writing, self._is_closed = threading.RLock(), threading.Event()
+        self._beating = threading.Thread(target=self._beat, name="file journal", daemon=True)
+        self._beating.start()
 
-def tree(path: Path) -> list[Path]:
-    """Return a path and everything in it, with each folder before its contents."""
-    names = listdir(path) if is_folder(path) else []
-    return [path, *(each for name in names for each in tree(path / name))]
+    def reach(self, step: int) -> None:
+        with self._writing:
+            self._step = step
+            self._file.seek(0)
+            self._file.write(b"%20d %20d" % (self.began_at, step))
 
+    def close(self) -> None:
+        self._is_closed.set()
+        self._beating.join()
+        self._file.close()
 
-def copy_entry(source: Path, target: Path, *, overwrite: bool = True) -> None:
-    """Copy a file atomically with its times, or a folder without its contents. Raises OSError."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    if is_folder(source):
-        target.mkdir(exist_ok=True)
-        return
-    partial = target.with_name(f".{os.urandom(8).hex()}.partial")
-    try:
-        if source.is_dir():
-            partial.symlink_to(source.resolve())
-        else:
-            with io.FileIO(source) as old, io.BufferedWriter(io.FileIO(partial, "w")) as new:
-                shutil.copyfileobj(old, new)
-                status = os.fstat(old.fileno())
-            utime(partial, ns=(status.st_atime_ns, status.st_mtime_ns))
-        if overwrite or not os.path.lexists(target):
-            replace(partial, target)
-    finally:
-        partial.unlink(missing_ok=True)
-
-
-def modification_time(path: Path) -> int:
-    """Return nanoseconds, or 0 if the disk has nothing at this path."""
-    with suppress(OSError):
-        return lstat(path).st_mtime_ns
-    return 0
+    def _beat(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._is_closed.wait(BEAT_SECONDS)
+            with suppress(OSError), self._writing:
+                self.reach(self._step)

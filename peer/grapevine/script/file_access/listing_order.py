@@ -6,16 +6,20 @@ copy of a folder is listed in the order of its original.
 
 from __future__ import annotations
 
+import glob
+import inspect
 import os
+import stat
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 from zlib import crc32
 
-from grapevine.script.file_access.functions import patchable_glob
+from grapevine.script.file_access.policy import paused, this_thread
 from grapevine.script.patching import Method, patched, unpatched
 from grapevine.script.user_code import is_user_file
 from grapevine.system.mirror import original
@@ -48,14 +52,51 @@ class Entries:
 class PlacedEntry:
     """An `os.DirEntry` whose path is in the listed folder, wherever the file is stored. Since Python 3.14, `Path.glob` uses this path."""
 
-    def __init__(self, entry: os.DirEntry[str], folder: str | os.PathLike[str]) -> None:
-        self._entry, self.path = entry, os.path.join(folder, entry.name)
+    def __init__(self, folder: Any, name: Any, stored: Path) -> None:
+        self.name, self.path, self._stored = name, os.path.join(folder, name), stored
 
-    def __fspath__(self) -> str:
+    def __fspath__(self) -> Any:
         return self.path
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._entry, name)
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        with paused():
+            found = os.lstat(self._stored)
+        return os.stat(self.path) if follow_symlinks and stat.S_ISLNK(found.st_mode) else found
+
+    def inode(self) -> int:
+        return self.stat(follow_symlinks=False).st_ino
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return stat.S_ISDIR(self._mode(follow_symlinks))
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return stat.S_ISREG(self._mode(follow_symlinks))
+
+    def is_symlink(self) -> bool:
+        return stat.S_ISLNK(self._mode(False))
+
+    def is_junction(self) -> bool:
+        return False
+
+    def _mode(self, follow_symlinks: bool) -> int:
+        with suppress(FileNotFoundError):
+            return self.stat(follow_symlinks=follow_symlinks).st_mode
+        return 0
+
+
+@contextmanager
+def patchable_glob() -> Iterator[None]:
+    """Let `Path.glob` call the current functions of `os` inside a `with` block. Python 3.13 binds them at import."""
+
+    def look_up(name: str, old: Method) -> Method:
+        return lambda *args, **options: getattr(os, name)(*args, **options)
+
+    globber = getattr(glob, "_StringGlobber", None)
+    with ExitStack() as stack:
+        for name in ("scandir", "lstat"):
+            if inspect.isbuiltin(getattr(globber, name, None)):
+                stack.enter_context(patched(globber, name, partial(look_up, name)))
+        yield
 
 
 def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager[None]:
@@ -107,7 +148,8 @@ def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> I
     """Reorder folder listings with `order`, which takes a folder, its entries and their names, and returns the entries."""
 
     def ordered(path: Any, entries: list[Any], names: Sequence[Any]) -> list[Any]:
-        return entries if len(entries) < 2 or isinstance(path, int) else order(path, entries, names)
+        is_plain = len(entries) < 2 or isinstance(path, int) or this_thread.is_paused
+        return entries if is_plain else order(path, entries, names)
 
     def listing(old: Method) -> Method:
         def listdir(path: Any = ".") -> list[Any]:
@@ -117,7 +159,9 @@ def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> I
         return listdir
 
     def scanning(old: Method) -> Method:
-        def scandir(path: Any = ".") -> Entries:
+        def scandir(path: Any = ".") -> Any:
+            if this_thread.is_paused:
+                return old(path)
             with old(path) as found:
                 entries = list(found)
             return Entries(ordered(path, entries, [entry.name for entry in entries]))

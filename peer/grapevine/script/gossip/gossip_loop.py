@@ -21,7 +21,7 @@ from grapevine.channel.shared_memory import remove_file
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
-from grapevine.script.file_access.kept_files import KeptFiles
+from grapevine.script.file_access.layer import ScriptPosition
 from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots
@@ -79,7 +79,8 @@ class GossipLoop(Engine):
         gradients.sums_buffers = False
         daemon.on_lost = self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
-        self._files, self._times = KeptFiles(self._is_behind), StepTimes(request, self.batches)
+        self._times = StepTimes(request, self.batches)
+        self._has_caught_up = False  # the steps that a straggler skips after that have a valid model
         self._sites: SiteRules | None = None
         if isinstance(gradients, SiteGradients):
             self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
@@ -88,7 +89,7 @@ class GossipLoop(Engine):
         self._reads = SkippedReads(self.batches)
         context.inventory.shard = self.batches.shard
         self._script: Participant | None = None
-        self._earlier_steps, self._divides = 0, False
+        self._earlier_steps, self._steps_alone, self._divides = 0, 0, False
 
     def activate(self) -> None:
         optimizers = self._context.optimizers
@@ -104,7 +105,6 @@ class GossipLoop(Engine):
         if self._sites:
             self._patches.enter_context(self._sites.first_inputs.counted())
         self._patches.enter_context(self._end.active())
-        self._patches.enter_context(self._files.active())
         self._patches.enter_context(patched(nn.Module, "load_state_dict", self._seeing_load))
         if self._phases.batch_norm.warm_up:
             self._patches.enter_context(self._phases.batch_norm.active())
@@ -134,6 +134,12 @@ class GossipLoop(Engine):
     def steps(self) -> int:
         """The number of steps that the loop has run or skipped, over all phases."""
         return self._earlier_steps + (0 if self._script is None else self._script.count.steps)
+
+    @property
+    def position(self) -> ScriptPosition:
+        steps = self.steps + self._steps_alone
+        is_straggler = self._has_caught_up and isinstance(self._script, OwnSteps)
+        return ScriptPosition(steps, steps, self._is_behind() and not is_straggler)
 
     @property
     def has_trained(self) -> bool:
@@ -190,6 +196,7 @@ class GossipLoop(Engine):
             return
         script.skipped.reach(Moment.AFTER_LOOP)
         script.end_loop()
+        self._context.files.update()
         self._phases.after_step(script.count.steps, script.mixed.frozen_at)
         self._phases.end_loop(script.model)
         if not self.gradients.is_whole_process:  # `grapevine.join` prints no summary
@@ -276,6 +283,7 @@ class GossipLoop(Engine):
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if (script := self._script) is None or not self._daemon.is_open:
+            self._steps_alone += 1
             return
         self._reads.restore_counters()
         self._end.watch()
@@ -293,6 +301,7 @@ class GossipLoop(Engine):
         else:
             self._outcome.has_replaced = False
             script.after_step(optimizer)
+            self._has_caught_up |= not self._is_behind()
             self._phases.after_step(script.count.steps, script.mixed.frozen_at)
             if self._sites:
                 self._sites.after_step(script, optimizer)
@@ -330,7 +339,10 @@ class GossipLoop(Engine):
         self._reads.begin_phase()
         script = self._join()
         script.begin()
-        self._daemon.can_go_on, self._files.began_at = True, script.mixed.began_at
+        self._daemon.can_go_on, self._has_caught_up = True, not script.mixed.position
+        if script.mixed.position:
+            self._context.files.expect({"began at": script.mixed.began_at})
+        self._context.files.update()
         if script.mixed.position == LATER_PHASE:
             print_notice(
                 "the run is in a later phase; the script skips the steps before it, so the metrics that it reports for them are wrong"

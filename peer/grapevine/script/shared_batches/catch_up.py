@@ -16,11 +16,11 @@ from torch.optim import Optimizer
 
 from grapevine.channel.events import DifferentRun
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.file_access.layer import FileLayer
 from grapevine.script.loader.batches import Batches
 from grapevine.script.recovery.counters import SavedCounters
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.recovery.step_reads import OTHER_RESULTS, StepReads
-from grapevine.script.shared_batches.best_model import ModelFiles
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.hooks import Gradients
@@ -47,7 +47,6 @@ class CatchUp:
     "The run" is the training that produced the received state. Positions count all-reduces, so a step of a GAN counts twice.
 
     Attributes:
-        files: Protects the files that the run wrote in the skipped steps.
         metrics: Gives the script the values that the run read in the skipped steps.
         num_uncounted: The steps in a copied state that the script has neither made nor skipped.
         has_common_start: Whether all peers build the same initial weights.
@@ -56,11 +55,9 @@ class CatchUp:
         is_aligned: Whether the loop's step count matches that of the last received state.
     """
 
-    def __init__(self, gradients: Gradients, batches: Batches, inventory: Inventory) -> None:
+    def __init__(self, gradients: Gradients, batches: Batches, inventory: Inventory, files: FileLayer) -> None:
         self.inventory, inventory.shard = inventory, batches.shard
-        self.files = ModelFiles(
-            lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)), lambda: self._num_sums
-        )
+        self._files = files
         self.has_common_start = self.expects_checkpoint = self.accepts_changes = False
         self.is_aligned = True
         self.metrics = StepReads(lambda: batches.phase, self._on_mismatch)
@@ -120,7 +117,7 @@ class CatchUp:
             "ends_step": ends_step,
             "data": self._batches.position(),
             "random": [self._batches.own_seed, random_state(self._gradients.accelerators())],
-            "files": self.files.describe(),
+            "files": self._files.describe()["files"],
             "metrics": self.metrics.state(),
             "counters": json.dumps(self.metrics.counters.save()),
             "start": self._start,
@@ -156,7 +153,8 @@ class CatchUp:
         self._state, self._target, self._is_checkpoint = state, state["steps"] if self.is_aligned else 0, is_checkpoint
         self.num_uncounted = state["counts"][0] - (self._target if self.is_aligned else num_sums)
         self._skipped = range(num_sums, self._target)
-        self.files.began_at = self._began_at = min(self._began_at, state["began_at"])
+        self._began_at = min(self._began_at, state["began_at"])
+        self._files.expect({"began at": self._began_at, "files": state["files"]})
         if state["steps"] > num_sums and not (is_final or self._has_printed):
             self._has_printed = True
             print_notice(SKIPPING.format(self._target) if self.is_aligned else self._no_skip_notice or OTHER_START)
@@ -174,8 +172,6 @@ class CatchUp:
         self._batches.end_skip(has_arrived=False)
 
     def _end_skip(self) -> None:
-        if self._skipped:
-            self.files.repair(self._state["files"], self._skipped)
         self._state = {}
         self.metrics.end_replay()
 

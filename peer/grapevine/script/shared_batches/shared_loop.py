@@ -32,6 +32,7 @@ from grapevine.checkpoints.script_checkpoints import files_in
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
+from grapevine.script.file_access.layer import ScriptPosition
 from grapevine.script.loader.batches import Batches, TrainingComplete
 from grapevine.script.recovery.step_reads import StepReads
 from grapevine.script.shared_batches.catch_up import CatchUp
@@ -95,7 +96,7 @@ class SplitLoop(Engine):
         batches.random.accelerators = gradients.accelerators
         gradients.ratio = ratio
         gradients.agreement = Agreement(self._batch_mark, print_warning)
-        self.catch_up = catch_up = CatchUp(gradients, batches, context.inventory)
+        self.catch_up = catch_up = CatchUp(gradients, batches, context.inventory, context.files)
         self._reporter = reporter = PaceReporter(daemon, batches, gradients, pace)
         self._sender = sender = StateSender(daemon, status, gradients, catch_up, pace)
         self._receiver = receiver = StateReceiver(daemon, status, batches, gradients, catch_up, pace, shards)
@@ -127,7 +128,6 @@ class SplitLoop(Engine):
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
         self._patches.enter_context(self._context.pausing_time_limits(lambda: self.catch_up.is_skipping))
-        self._patches.enter_context(self.catch_up.files.active())
         self._patches.enter_context(seen_reads(self._metrics))
 
     def _metrics(self) -> StepReads | None:
@@ -149,6 +149,12 @@ class SplitLoop(Engine):
     def steps(self) -> int:
         """How many steps the loop has made with the cluster."""
         return self._status.num_steps
+
+    @property
+    def position(self) -> ScriptPosition:
+        catch_up, steps = self.catch_up, self._status.num_all_reduces
+        is_replaying = catch_up.is_skipping or (catch_up.expects_checkpoint and steps > 0)
+        return ScriptPosition(steps, steps, is_replaying, self._status.has_begun or not self.is_connected)
 
     @property
     def saved_seconds(self) -> float | None:

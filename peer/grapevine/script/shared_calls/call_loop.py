@@ -8,21 +8,17 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Final
 
 import torch
 
-from grapevine.channel.journal_place import JournalPlace
 from grapevine.channel.reloading import Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import START
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
-from grapevine.script.file_access.journal import FileJournal
-from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
-from grapevine.script.file_access.stale_weights import StaleWeightGuard
+from grapevine.script.file_access.layer import ScriptPosition
 from grapevine.script.seeds import common_entropy, seeded_numpy
 from grapevine.script.shared_calls.clock import CommonClock
 from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
@@ -40,8 +36,6 @@ from grapevine.training.devices import accelerators_of
 
 #: The key under which the peers agree on the RNG state.
 RANDOM: Final = 1 << 32
-#: The key under which the peers agree on the id of a run with checkpoints.
-RUN_ID: Final = 1 << 33
 #: The daemon's notices about other peers are polled at this interval.
 ADVICE_SECONDS: Final = 0.2
 #: How long a peer that has joined waits at most for the first status of another one.
@@ -63,15 +57,12 @@ class CallLoop(Engine):
         self._hooks = TorchHooks(self._connect, group, network)
         self._hooks.inventory = context.inventory
         self.clock = CommonClock(self._hooks, self._agree_on_time)
-        self.files = StaleWeightGuard(
-            self._is_wrong, lambda: self._connect().start_fast_forward(), lambda: self._connect().position[0]
-        )
         self._has_met = False  # whether the first reading of the clock has waited for the other peers
         self._is_replaced = False  # by another engine
         self._is_closed = self._has_exited = False
         self._final_failure: ClusterError | None = None
         self._communicator: Communicator | None = None
-        self._patches, self._sharing = ExitStack(), ExitStack()
+        self._sharing = ExitStack()
         self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
 
     def activate(self) -> None:
@@ -95,9 +86,6 @@ class CallLoop(Engine):
             else HostBatches.open(self._context.folder, self._context.local_rank, request.num_loops)
         )
         self._sharing.enter_context(LoaderHooks(self._hooks.current_skipping, host).active())
-        self._rewind_files(seed)
-        if not self._context.local_rank:
-            self._patches.enter_context(self.files.active())
 
     def hand_over(self) -> None:
         """Stop sharding forward passes, because another engine takes over."""
@@ -123,13 +111,6 @@ class CallLoop(Engine):
                     forward.finish()
         self._is_closed = True
         self._sharing.close()
-
-    def disconnect(self, *, has_succeeded: bool) -> None:
-        """Release what outlives `hand_over` and `close`."""
-        if self.files.rewind is not None and has_succeeded:
-            self.files.rewind.finish()
-        self._patches.close()
-        self.connection.close()
 
     # for the cluster
 
@@ -185,35 +166,20 @@ class CallLoop(Engine):
 
     # files
 
-    def _rewind_files(self, seed: int) -> None:
-        """Keep a journal of the script's files. If this run already has one, show the files as they were at its start."""
-        if self._context.folder is None or (place := JournalPlace.load(self._context.folder)) is None:
-            return
-        run = f"{seed:08x}"
-        if self._request.checkpoint is not None:  # all runs with this folder have the same seed
-            run = self.agree(RUN_ID, os.urandom(8)).hex()
-        journal = FileJournal(Path(place.folder, run), is_standby=not place.is_writer and not self._context.local_rank)
-        is_writer = place.is_writer and not self._context.local_rank
-        if is_writer and journal.last_save:
-            print_notice(
-                "the script starts with its files as they were when this run began; "
-                "its newer files stay untouched until it has caught up"
-            )
-        if not self._context.local_rank or journal.created or journal.backups:
-            rewind = FileRewind(
-                journal, self._progress, self.files.is_result, None if is_writer else self._context.folder
-            )
-            self._patches.enter_context(rewind.active())
-            self.files.rewind = rewind
-
-    def _progress(self) -> ScriptProgress:
-        if self._is_replaced or not self._hooks.is_connected:
-            return ScriptProgress(is_member=not self._is_replaced)
+    @property
+    def position(self) -> ScriptPosition:
+        if not self._hooks.is_connected:
+            return ScriptPosition()
         communicator, _, forward = self._hooks.parts
         is_up_to_date = communicator.is_up_to_date and forward.has_all_weights
-        return ScriptProgress(
-            communicator.position[0], is_up_to_date, communicator.link.is_open, communicator.profiler.steps
-        )
+        return ScriptPosition(communicator.profiler.steps, communicator.position[0], not is_up_to_date)
+
+    def before_save(self) -> None:
+        if self._hooks.is_connected and not self._is_closed:
+            self._hooks.parts.fast_forward.renew()
+
+    def see_stale_read(self, name: str) -> None:
+        self._connect().start_fast_forward()
 
     # the daemon
 
@@ -270,8 +236,7 @@ class CallLoop(Engine):
         if self._context.sources is not None:
             self._context.sources.update()
             forward.describe, forward.reads.is_checkpointed = self._describe, True
-            forward.on_checkpoint, forward.on_resume = self.files.expect, self.files.resume
-            self.files.watch()
+            forward.on_resume = self._context.files.expect
         self._daemon.see_news()
         if self._daemon.num_others + 1 < self._request.min_peers and self._request.seed is None:
             print_notice(f"waiting until {self._request.min_peers} peers are connected, at most two minutes")
@@ -288,20 +253,11 @@ class CallLoop(Engine):
     def _describe(self) -> tuple[Mapping[str, str], object]:
         assert self._context.sources is not None
         self._context.sources.update()
-        return self._context.sources.digests, self.files.describe()
+        return self._context.sources.digests, self._context.files.describe()
 
     def _fall_behind(self) -> None:
         self._hooks.parts.fast_forward.begin()
-        if not self._context.local_rank:
-            self.files.begin()
-
-    def _is_wrong(self) -> bool:
-        """Return whether the weights are stale, so that the script must not save them now."""
-        if not self._hooks.is_connected:
-            return False
-        communicator, _, forward = self._hooks.parts
-        forward.renew()
-        return not (communicator.is_up_to_date and forward.has_all_weights)
+        self._context.files.update()
 
     def _see_reply(self) -> None:
         communicator, now = self._connect(), time.monotonic()
@@ -309,8 +265,8 @@ class CallLoop(Engine):
             raise PeerNotNeeded(0)
         if self._hooks.is_connected:
             self._hooks.parts.fast_forward.handle_reply()
-        if self.files.rewind is not None:
-            self.files.rewind.confirm_saves()
+            if not self._hooks.parts.fast_forward.optimizers.all():  # no step hook runs
+                self._context.files.update()
         if now < self._news_at or self._is_replaced:
             return
         self._news_at = now + ADVICE_SECONDS

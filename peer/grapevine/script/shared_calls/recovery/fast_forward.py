@@ -81,7 +81,6 @@ class FastForward:
 
     Attributes:
         describe: Returns the digests of the script's files, and additional values to store in a checkpoint.
-        on_checkpoint: Called with those values at the first step of a fast-forward to a checkpoint.
         on_resume: Called with those values after the checkpoint is loaded.
         before_load: Called before a state is loaded.
         accepts_changes: Whether `--resume-changed` is set.
@@ -95,7 +94,6 @@ class FastForward:
     def __init__(self, communicator: Communicator, inventory: Inventory) -> None:
         self._inventory = inventory
         self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
-        self.on_checkpoint: Callable[[Any], object] = lambda values: None
         self.on_resume: Callable[[Any], object] = lambda values: None
         self.before_load: Callable[[], object] = lambda: None
         self.accepts_changes = False
@@ -179,8 +177,6 @@ class FastForward:
         if self._first_settings is None:
             settings = [*settings_of(optimizer.param_groups)]
             self._first_settings = settings
-            if self._communicator.link.view.can_resume and self._state is not None:
-                self.on_checkpoint(self._state["values"])
             is_checked = self._communicator.link.view.can_resume and not self.accepts_changes
             if is_checked and self._state is not None and self._state["first settings"] not in (None, settings):
                 raise DifferentRun(CHECKPOINT_MISMATCHES["settings"]).as_error(ClusterError, ExitCode.REFUSED)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import io
-import json
 import os
 import pickle
 import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,33 +17,16 @@ import safetensors.torch
 import torch
 from safetensors.torch import load_file, save_file
 
-from grapevine.script.file_access.stale_weights import StaleWeightGuard
+from tests.script.file_access.peers import Peer
 
 Weights = dict[str, torch.Tensor]
 OLDER, WRONG, NEWER = ({"weight": torch.full((4,), value)} for value in (1.0, 2.0, 3.0))
 
 
-class Script(ExitStack):
-    """A script whose files are watched until `close`. num_reads: how often it has read wrong weights."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.is_wrong, self.num_reads, self.calls = False, 0, 0
-        self.files = StaleWeightGuard(lambda: self.is_wrong, self._count, lambda: self.calls)
-        self.enter_context(self.files.active())
-
-    def _count(self) -> None:
-        self.num_reads += 1
-
-    def start_fast_forward(self) -> None:
-        self.is_wrong = True
-        self.files.begin()
-
-
 @pytest.fixture
-def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
-    monkeypatch.chdir(tmp_path)
-    with Script() as running:
+def script() -> Iterator[Peer]:
+    with Peer(None) as running:
+        running.step()
         yield running
 
 
@@ -104,20 +85,20 @@ WAYS: Final[dict[str, tuple[Callable[[Weights, str], object], Callable[[str], An
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_file_is_right_or_absent(way: str, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_file_is_right_or_absent(way: str, script: Peer, capsys: pytest.CaptureFixture[str]) -> None:
     save, read = WAYS[way]
     for name in ("older", "replaced"):
         save(OLDER, name)
     script.start_fast_forward()
     for name in ("older", "replaced", "absent"):
         save(WRONG, name)
-    script.is_wrong = False
+    script.catch_up()
     save(NEWER, "replaced")
     torch.testing.assert_close(read("replaced"), NEWER)
-    assert (os.path.exists("absent"), script.num_reads) == (True, 0)
+    assert (os.path.exists("absent"), len(script.stale_reads)) == (True, 0)
     torch.testing.assert_close(read("absent"), WRONG)
-    assert script.num_reads
-    script.close()
+    assert len(script.stale_reads)
+    script.finish()
     assert sorted(os.listdir()) == ["older", "replaced"]
     torch.testing.assert_close([read("older"), read("replaced")], [OLDER, NEWER])
     absent, older = capsys.readouterr().err.splitlines()
@@ -126,7 +107,7 @@ def test_a_file_is_right_or_absent(way: str, script: Script, capsys: pytest.Capt
 
 
 def test_every_outdated_file_is_named_relative_to_the_start_folder(
-    script: Script, capsys: pytest.CaptureFixture[str]
+    script: Peer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     names = [f"shard-{number}.pt" for number in range(9)]
     for name in names:
@@ -135,33 +116,33 @@ def test_every_outdated_file_is_named_relative_to_the_start_folder(
     for name in names:
         torch.save(WRONG, name)
     os.chdir("..")
-    script.close()
+    script.finish()
     lists = re.findall("still the older file: (.+);", capsys.readouterr().err)
     assert ", ".join(lists) == ", ".join(names)
 
 
-def test_a_buffer_stays_wrong_after_the_fast_forward(script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_buffer_stays_wrong_after_the_fast_forward(script: Peer, capsys: pytest.CaptureFixture[str]) -> None:
     script.start_fast_forward()
     best = to_buffer(WRONG)
-    script.is_wrong = False
+    script.catch_up()
     Path("best.pt").write_bytes(best.getvalue())
     Path("last.pt").write_bytes(to_buffer(NEWER).getvalue())
     torch.load(best)
-    script.close()
-    assert (os.listdir(), script.num_reads) == (["last.pt"], 1)
+    script.finish()
+    assert (os.listdir(), len(script.stale_reads)) == (["last.pt"], 1)
     assert "absent: best.pt;" in capsys.readouterr().err
 
 
-def test_a_file_that_was_opened_before_the_fast_forward_is_absent(script: Script) -> None:
+def test_a_file_that_was_opened_before_the_fast_forward_is_absent(script: Peer) -> None:
     with open("model.pt", "wb") as file:
         script.start_fast_forward()
         torch.save(WRONG, file)
-    script.close()
+    script.finish()
     assert os.listdir() == []
 
 
-def test_text_and_older_checkpoints_are_written_moved_and_deleted_as_usual(
-    script: Script, capsys: pytest.CaptureFixture[str]
+def test_logs_are_written_and_older_checkpoints_are_moved_and_deleted_as_usual(
+    script: Peer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("last.pt", "first.pt"):
         torch.save(OLDER, name)
@@ -170,36 +151,38 @@ def test_text_and_older_checkpoints_are_written_moved_and_deleted_as_usual(
     os.rename("last.pt", "before.pt")
     torch.save(WRONG, "first.pt")
     os.remove("first.pt")
-    Path("state.tmp").write_text(json.dumps({"step": 3}))
-    os.replace("state.tmp", "state.json")
-    script.close()
-    assert sorted(os.listdir()) == ["before.pt", "state.json"]
+    with open("log.txt", "a") as log:
+        print("step 3", file=log)
+    script.finish()
+    assert sorted(os.listdir()) == ["before.pt", "log.txt"]
     assert capsys.readouterr().err == ""
 
 
 def test_a_folder_is_renamed_and_deleted_with_its_unsaved_files(
-    script: Script, capsys: pytest.CaptureFixture[str]
+    script: Peer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     script.start_fast_forward()
     torch.save(WRONG, "config")
     for step in "12":
         os.mkdir("new")
         torch.save(WRONG, "new/model.pt")
-        Path("new/config").write_text("{}")
+        with open("new/config", "a") as file:
+            file.write("{}")
         os.rename("new", step)
     shutil.rmtree("1")
-    script.close()
+    script.finish()
     assert sorted(map(str, Path().rglob("*"))) == ["2", os.path.join("2", "config")]
     assert f"absent: config, {os.path.join('2', 'model.pt')};" in capsys.readouterr().err
 
 
-def train(script: Script, run: str, steps: range, keep: Callable[[str, int], str], weights: Weights) -> str:
+def train(script: Peer, run: str, steps: range, keep: Callable[[str, int], str], weights: Weights) -> str:
     """Save after each step, and return the path of the best weights, which are those of step 2."""
     paths = {}
-    for script.calls in steps:
-        paths[script.calls] = keep(run, script.calls)
+    for step in steps:
+        script.step()
+        paths[step] = keep(run, step)
         for save in ("path", "temporary folder"):
-            WAYS[save][0](weights if script.calls == 2 else NEWER, f"{paths[script.calls]}/{save}.pt")
+            WAYS[save][0](weights if step == 2 else NEWER, f"{paths[step]}/{save}.pt")
     return paths[2]
 
 
@@ -221,42 +204,72 @@ def test_a_resumed_script_gets_the_best_weights_of_the_interrupted_run(
     keep: Callable[[str, int], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    with Script() as script:
-        script.files.watch()
+    with Peer(None) as script:
         train(script, "version_0", range(5), keep, OLDER)
         described = script.files.describe()
     for run in ("version_1", "version_2"):
-        with Script() as script:
+        with Peer(None) as script:
             script.start_fast_forward()
-            script.files.expect(described)
             best = train(script, run, range(5), keep, WRONG)
-            script.is_wrong = False
-            script.files.resume(described)
+            script.files.expect(described)
+            script.step(catches_up=True)
             described = script.files.describe()
             torch.testing.assert_close([load(f"{best}/{name}") for name in os.listdir(best)], [OLDER, OLDER])
-            assert not script.num_reads
+            assert not len(script.stale_reads)
     assert capsys.readouterr().err == ""
 
 
 @pytest.mark.parametrize("name", ["best.pt", "renamed.pt"])
 def test_a_resumed_script_does_not_trust_a_file_that_is_older_than_its_checkpoint(
-    name: str, script: Script, capsys: pytest.CaptureFixture[str]
+    name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A host gets such a file if all were killed before the newest results had arrived."""
-    with Script() as first:
-        first.files.watch()
+    with Peer(None) as first:
+        first.step()
         torch.save(OLDER, "best.pt")
         os.utime("best.pt", (earlier := os.path.getmtime("best.pt") - 1, earlier))
-        first.calls = 1
+        first.step()
         torch.save(NEWER, "best.pt")
         described = first.files.describe()
     torch.save(OLDER, "best.pt")
     os.utime("best.pt", (earlier, earlier))
-    script.start_fast_forward()
-    script.calls = 1
-    torch.save(WRONG, name)
-    script.is_wrong = False
-    script.files.resume(described)
-    assert "best.pt is older than the checkpoint" in capsys.readouterr().err
-    load(name)
-    assert script.num_reads
+    with Peer(None) as script:
+        script.start_fast_forward()
+        script.step()
+        script.step()
+        torch.save(WRONG, name)
+        script.files.expect(described)
+        script.step(catches_up=True)
+        assert "best.pt is older than the checkpoint" in capsys.readouterr().err
+        load(name)
+        assert len(script.stale_reads)
+
+
+@pytest.mark.parametrize(
+    ("run", "skipped", "content"),
+    [
+        ({"a/best.pt": 20, "a/last.pt": 30}, {"b/best.pt": 10, "b/last.pt": 30}, b"\0step 20"),
+        ({"a/best.pt": 20, "a/last.pt": 30}, {"b/best.pt": 30, "b/last.pt": 30}, b"\0step 20"),
+        ({"epoch3/model.pt": 30}, {"epoch1/model.pt": 10}, None),
+        ({"a/best.pt": 20, "a/last.pt": 30}, {"b/best.pt": 10, "b/last.pt": 30, "c/last.pt": 30}, None),
+    ],
+    ids=["earlier best", "later best", "folder of another step", "ambiguous folder"],
+)
+def test_a_file_of_another_step_is_copied_only_from_the_corresponding_folder(
+    run: dict[str, int], skipped: dict[str, int], content: bytes | None
+) -> None:
+    def save(steps: dict[str, int], step: int) -> None:
+        for path in (Path(name) for name in steps if steps[name] == step):
+            path.parent.mkdir(exist_ok=True)
+            path.write_bytes(b"\0skipped" if peer.is_replaying else b"\0step %d" % step)
+
+    with Peer(None) as peer:
+        peer.train(lambda step: save(run, step), 1, 40)
+        described = peer.files.describe()
+    with Peer(None) as peer:
+        peer.start_fast_forward()
+        peer.files.expect(described)
+        peer.train(lambda step: save(skipped, step), 1, 40)
+        peer.catch_up()
+    path = Path(next(iter(skipped)))
+    assert (path.read_bytes() if path.exists() else None) == content

@@ -8,7 +8,6 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Final, NamedTuple
 from unittest.mock import Mock
@@ -18,54 +17,13 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
-from grapevine.script.file_access.journal import EVENTS, FileJournal
-from grapevine.script.file_access.redirection import OwnFiles, redirected
-from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
-from grapevine.script.file_access.stale_weights import StaleWeightGuard
-from grapevine.system.mirror import OUTSIDE, PREFIX
+from grapevine.script.file_access.journal import EVENTS
+from grapevine.script.file_access.policy import paused
+from grapevine.system.mirror import PREFIX
 from tests.ports import free_address
+from tests.script.file_access.peers import Peer
 from tests.script.machines import Start
 from tests.script.scripts.open_end import OpenEnd
-
-
-class Peer(ExitStack):
-    """One start of a script. To leave the `with` block is like a kill."""
-
-    def __init__(self, run: str = "first", copy: PrivateCopy | None = None) -> None:
-        super().__init__()
-        self.calls, self.is_up_to_date = 0, True
-        self.steps, self.is_member = 0, True
-        folder = Path(".journal", run).absolute()
-        if copy is not None:
-            self.enter_context(chdir(str(copy.cwd)))
-            self.enter_context(redirected(OwnFiles(copy.folder / OUTSIDE, lambda: self.calls > 0, 0.0)))
-        self.guard = StaleWeightGuard(lambda: not self.is_up_to_date, self.start_fast_forward, lambda: self.calls)
-        journal = FileJournal(folder, is_standby=copy is not None)
-        self.rewind = FileRewind(
-            journal,
-            lambda: ScriptProgress(self.calls, self.is_up_to_date, self.is_member, self.steps),
-            self.guard.is_result,
-            None if copy is None else copy.folder.parent,
-        )
-        self.guard.rewind = self.rewind
-        self.enter_context(self.rewind.active())
-        self.enter_context(self.guard.active())
-
-    def start_fast_forward(self) -> None:
-        self.is_up_to_date = False
-        self.guard.begin()
-
-    def train(self, save: Callable[[int], object], first: int, last: int) -> None:
-        for epoch in range(first, last + 1):
-            self.calls += self.is_member
-            self.steps += 1
-            self.rewind.confirm_saves()
-            save(epoch)
-
-
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
 
 
 def in_place(epoch: int) -> None:
@@ -199,16 +157,14 @@ def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(
             if not is_up_to_date:
                 peer.start_fast_forward()
             peer.train(save, start + 1, killed_at)
-        with Peer("after all peers have stopped"):
-            assert resume() == (max(4, killed_at) if is_up_to_date else 4)
+        assert resume() == (max(4, killed_at) if is_up_to_date else 4)
     with Peer() as peer:
         assert resume() == start
         if not is_up_to_date:
             peer.start_fast_forward()
         peer.train(save, start + 1, 7)
-        peer.is_up_to_date = True
-        peer.train(save, 8, 9)
-        peer.rewind.finish()
+        peer.train(save, 8, 9, catches_up=True)
+        peer.finish()
     assert resume() == 9
     assert len(glob.glob("out/*")) <= 1 or style == "numbered"
 
@@ -220,10 +176,9 @@ def test_a_peer_that_falls_behind_keeps_its_newest_checkpoint_until_it_has_a_new
         peer.train(save, 1, 2)
         peer.start_fast_forward()
         peer.train(save, 3, 4)
-        peer.is_up_to_date = True
-        peer.train(save, 5, 6)
+        peer.train(save, 5, 6, catches_up=True)
         assert resume() == 6
-        with peer.rewind.paused():
+        with paused():
             assert len(os.listdir("out") if os.path.isdir("out") else ()) <= 1 or style == "numbered"
         peer.start_fast_forward()
         peer.train(save, 7, 8)
@@ -240,9 +195,8 @@ def test_a_small_binary_file_does_not_replace_the_newest_checkpoint(is_restarted
         peer.train(pruned_by_name, 1, 2)
         peer.start_fast_forward()
         peer.train(pruned_by_name, 3, 4)
-        peer.is_up_to_date = True
-        peer.train(lambda _: Path("loss.png").write_bytes(b"\0" * 100), 5, 6)
-        peer.rewind.finish()
+        peer.train(lambda _: Path("loss.png").write_bytes(b"\0" * 100), 5, 6, catches_up=True)
+        peer.finish()
     assert load_numbered() == 2
 
 
@@ -255,15 +209,15 @@ def test_a_best_model_from_before_the_restart_is_used_if_it_is_complete(is_compl
     with Peer() as peer:
         peer.start_fast_forward()
         peer.train(lambda _: torch.save("wrong", "best.pt"), 1, 1)
-        peer.is_up_to_date = True
-        assert (torch.load("best.pt"), peer.is_up_to_date) == (("right", True) if is_complete else ("wrong", False))
+        peer.step(catches_up=True)
+        assert (torch.load("best.pt"), not peer.stale_reads) == (("right", True) if is_complete else ("wrong", False))
 
 
 def test_downloaded_data_stay_visible_and_a_new_run_replaces_the_journal() -> None:
     with Peer() as peer:
-        Path("data.bin").write_bytes(b"\0")
+        Path("data.bin").write_bytes(bytes(1 << 20))
         peer.train(in_place, 1, 2)
-    with Path(".journal/first", EVENTS).open("a") as events:
+    with next(Path(".journal").rglob(EVENTS)).open("a") as events:
         events.write('\n["sav')
     with Peer():
         assert glob.glob("*") == ["data.bin"]
@@ -271,7 +225,7 @@ def test_downloaded_data_stay_visible_and_a_new_run_replaces_the_journal() -> No
         peer.train(in_place, load_last() + 1, 4)
     with Peer("second"):
         assert load_last() == 2
-    assert os.listdir(".journal") == ["second"]
+    assert [name.split(".")[0] for name in os.listdir(".journal")] == ["second"]
 
 
 def test_the_script_saves_also_if_the_journal_cannot_be_written(capfd: pytest.CaptureFixture[str]) -> None:
@@ -305,12 +259,11 @@ def test_files_from_a_takeover_are_rewound(
 
 
 @pytest.mark.parametrize("killed_at", [3, 6])
-def test_a_peer_that_continues_alone_saves_again_after_its_newest_checkpoint(killed_at: int) -> None:
+def test_a_restarted_peer_saves_again_after_its_newest_checkpoint(killed_at: int) -> None:
     with Peer() as peer:
         peer.train(in_place, 1, 4)
     with Peer() as peer:
         peer.train(in_place, 1, 1)
-        peer.is_member = False
         peer.train(in_place, 2, killed_at)
     assert load_last() == max(4, killed_at)
 
@@ -319,7 +272,9 @@ def test_a_new_run_sees_weights_that_the_user_has_copied_into_an_incomplete_fold
     with Peer() as peer:
         peer.start_fast_forward()
         peer.train(in_folder, 1, 1)
+        peer.step(catches_up=True)
     save_file({"epoch": torch.tensor(1)}, "out/1/model.safetensors")
+    Path("out/1/state.json").write_text("1")
     with Peer("second"):
         assert load_folder() == 1
 
@@ -327,16 +282,17 @@ def test_a_new_run_sees_weights_that_the_user_has_copied_into_an_incomplete_fold
 def test_a_delayed_deletion_spares_a_file_that_native_code_has_written_since() -> None:
     with Peer() as peer:
         peer.train(numbered, 1, 2)
-    os.utime("out/1.pt", (1, 1))
-    with Peer() as peer:
-        peer.train(pruned_by_name, 1, 3)
-        os.truncate("out/1.pt", 1)
-        peer.rewind.finish()
-    assert sorted(os.listdir("out")) == ["1.pt", "3.pt"]
+        peer.start_fast_forward()
+        peer.train(pruned_by_glob, 3, 3)
+        peer.train(pruned_by_glob, 4, 4, catches_up=True)
+        with paused():
+            os.truncate("out/1.pt", 1)
+        peer.finish()
+    assert sorted(os.listdir("out")) == ["1.pt", "4.pt"]
 
 
-def test_an_open_log_continues_if_the_journal_is_on_another_file_system(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.script.file_access.rewind.replace", Mock(side_effect=OSError))
+def test_an_open_log_continues_if_it_is_on_another_file_system(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError))
     for last in (2, 4):
         with Peer() as peer:
             peer.train(in_place, 1, 1)

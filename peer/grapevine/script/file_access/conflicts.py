@@ -1,0 +1,54 @@
+"""Keeps the files that something else has written while the run was interrupted."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from grapevine.script.file_access import disk
+from grapevine.script.file_access.history import History
+from grapevine.script.file_access.withheld import Withheld
+from grapevine.system.own_process import print_warning
+
+
+class Conflicts:
+    """Keeps both versions of a file. The script needs the name while it runs, so the foreign version gets it back at the end."""
+
+    def __init__(self, history: History, withheld: Withheld) -> None:
+        self._history, self._withheld = history, withheld
+        self._aside: dict[Path, Path] = {}
+
+    def set_aside(self, path: Path) -> None:
+        """Keep a foreign file that the script is about to replace or move."""
+        if path in self._aside:
+            return
+        disk.put(path, aside := disk.backup_name(path))
+        self._aside[path] = aside
+        self._withheld.cover(aside, None)
+        name = self._history.name
+        print_warning(
+            f"{name(path)} was changed outside this run; that version is in {name(aside)} until the script ends"
+        )
+
+    def spare(self, path: Path) -> None:
+        """Hide a foreign file instead of deleting it."""
+        self._withheld.cover(path, None)
+        print_warning(f"{self._history.name(path)} is not deleted, because it was changed outside this run")
+
+    def restore(self) -> None:
+        """Give the foreign files their names back."""
+        history = self._history
+        while self._aside:
+            path, aside = self._aside.popitem()
+            with suppress(OSError):
+                if not os.path.lexists(path) or filecmp.cmp(path, aside, shallow=False):
+                    aside.replace(path)
+                    continue
+                history.labels.see_move(path, aside)
+                history.see_saved(aside, disk.modification_time(path))
+                disk.exchange(path, aside)
+                print_warning(
+                    f"this run's version of {history.name(path)} is in {history.name(aside)}, because the file was changed outside this run"
+                )

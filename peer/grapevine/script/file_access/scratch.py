@@ -1,0 +1,96 @@
+"""The temporary folder for the overlays of a process."""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import os
+import shutil
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+from grapevine.script.file_access import disk, overlay
+from grapevine.script.file_access.paths import is_inside
+from grapevine.script.file_access.policy import paused
+from grapevine.system.mirror import PREFIX, TREE, from_mirror, in_mirror
+
+
+class Scratch:
+    """Provides the folders for overlays. They last until the process exits, because the script may keep paths into them.
+
+    Args:
+        temporary: The command's temporary folder.
+    """
+
+    def __init__(self, temporary: Path | None) -> None:
+        self.has_retired = False
+        self._temporary = Path(temporary or tempfile.gettempdir()).resolve()
+        self._folder: Path | None = None
+        self._prefix = ".grapevine-replay-"
+        self._roots: list[Path] = []
+        self._working_folders: dict[Path, Path] = {}  # those of retired overlays, with their originals
+
+    def take_over(self, command: str) -> None:
+        """Delete what a killed process of the same command has left in the working folder."""
+        self._prefix += f"{crc32(os.fsencode(command)):08x}-"
+        for each in Path.cwd().glob(f"{self._prefix}*"):
+            shutil.rmtree(each, ignore_errors=True)
+
+    def new_root(self) -> Path:
+        """Return the path for an overlay. If possible, it is on the file system of the working folder, which allows hard links."""
+        if self._folder is None:
+            is_near = _is_same_mount(self._temporary, Path.cwd()) or not os.access(os.curdir, os.W_OK)
+            top = (self._temporary if is_near else Path.cwd()) / f"{self._prefix}{os.urandom(6).hex()}"
+            top.mkdir(0o700)
+            atexit.register(_remove, top, os.getpid())
+            self._folder = Path(top, f"{PREFIX}replay")
+        self._roots.append(self._folder / str(len(self._roots)) / TREE)
+        return self._roots[-1]
+
+    def has(self, path: Path) -> bool:
+        return f"{PREFIX}replay" in path.parts
+
+    def without_roots(self, path: Any) -> Any:
+        """Return a path that stays valid after this process."""
+        found = Path(os.fsdecode(path))
+        return next((from_mirror(root, found) for root in self._roots if is_inside(found, root)), path)
+
+    def retire(self, published: overlay.Overlay) -> None:
+        """Free the space of an overlay. Child processes may still run in it, so its working folder keeps links to the originals."""
+        self.has_retired, retired, here = True, published.dissolve(), Path.cwd()
+        if not overlay.CAN_LINK or not disk.is_folder(folder := in_mirror(retired, here)):
+            return
+        self._working_folders[folder] = here
+        for name in {*disk.names_in(folder), *disk.names_in(here)}:
+            with suppress(OSError):
+                if not os.path.lexists(folder / name):
+                    (folder / name).symlink_to(here / name)
+                elif overlay.source_of(folder / name) != here / name or disk.is_file(folder / name):
+                    (link := disk.beside(retired)).symlink_to(here / name)
+                    disk.exchange(link, folder / name)
+                    disk.remove(link)
+
+    def collect(self) -> None:
+        """Publish what such child processes have added to their working folder."""
+        for folder, here in self._working_folders.items():
+            for entry in filter(disk.is_file, disk.tree(folder)):
+                if disk.modification_time(entry) > disk.modification_time(place := here / entry.relative_to(folder)):
+                    disk.put(entry, place, may_link=True)
+
+
+def _is_same_mount(first: Path, second: Path) -> bool:
+    try:  # Linux compares the mounts before it looks for the file
+        disk.beside(first / "absent").rename(disk.beside(second / "absent"))
+    except OSError as error:
+        if error.errno == errno.EXDEV:
+            return False
+    return first.stat().st_dev == second.stat().st_dev
+
+
+def _remove(folder: Path, pid: int) -> None:
+    if os.getpid() == pid:
+        with paused():
+            shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,249 @@
+"""Tests a resume with foreign files, large folders, open files and the journal of version 0.3.0."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.file_access import journal, replay, survey
+from grapevine.script.file_access.policy import paused
+from tests.script.file_access.peers import Peer, contents
+
+
+@pytest.fixture(autouse=True)
+def without_slack(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "SLACK", 0)
+
+
+def resume(peer: Peer, save: Callable[[int], object], last: int = 6) -> None:
+    """Continue from a checkpoint of step 3."""
+    peer.start_fast_forward()
+    peer.train(save, 1, 2)
+    peer.train(save, 3, last, catches_up=True)
+
+
+def save_natively(path: str, text: str) -> None:
+    with io.FileIO(path, "w") as file:
+        file.write(f"\0{text}".encode())
+
+
+@pytest.mark.parametrize("saved_at", [1, 4, 6])
+def test_both_versions_of_a_foreign_file_are_kept(
+    saved_at: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def save(step: int) -> None:
+        if step == saved_at:
+            Path("model.pt").write_bytes(b"\0own")
+
+    with Peer() as peer:
+        peer.train(save, 1, 4)
+    Path("model.pt").write_bytes(b"\0foreign")
+    with Peer() as peer:
+        resume(peer, save)
+        assert Path("model.pt").read_bytes() == b"\0own"
+        peer.finish()
+    assert contents(tmp_path) == {"model.pt": b"\0foreign"} | ({"model.pt.~1~": b"\0own"} if saved_at > 1 else {})
+    assert "model.pt" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("deleted_at", [1, 4, 6])
+def test_a_foreign_file_is_not_deleted(deleted_at: int, tmp_path: Path) -> None:
+    def save(step: int) -> None:
+        if step == deleted_at:
+            shutil.rmtree("out")
+            os.mkdir("out")
+            assert not os.listdir("out")
+
+    os.mkdir("out")
+    with Peer() as peer:
+        peer.train(save, 1, 4)
+    Path("out/notes.txt").write_text("foreign")
+    with Peer() as peer:
+        resume(peer, save)
+        peer.finish()
+    assert contents(tmp_path) == {"out": None, "out/notes.txt": b"foreign"}
+
+
+def test_a_shared_log_keeps_the_rows_of_other_experiments() -> None:
+    def append(row: object) -> None:
+        with open("log.txt", "a") as file:
+            print(row, file=file)
+
+    with Peer() as peer:
+        peer.train(append, 1, 4)
+    append("other")
+    for last in (6, 8):
+        with Peer() as peer:
+            resume(peer, append, last)
+    assert Path("log.txt").read_text().split() == [*"1234", "other", *"5678"]
+
+
+def test_other_experiments_are_hidden_but_new_inputs_are_not() -> None:
+    os.mkdir("runs")
+    with Peer() as peer:
+        os.mkdir("runs/0")
+        peer.step()
+    for name in ("runs/1", "data"):
+        os.mkdir(name)
+    with Peer():
+        assert (os.listdir("runs"), os.path.isdir("data")) == ([], True)
+
+
+@pytest.mark.parametrize("existed", [False, True])
+def test_native_code_does_not_write_through_links_to_large_files_and_folders(
+    existed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replay, "MAX_BYTES", 0)
+    monkeypatch.setattr(survey, "MAX_IN_FOLDER", 2)
+    os.mkdir("out")
+    for name in (*"abc", *["best.pt"] * existed):
+        Path("out", name).write_text("old")
+
+    def save(step: int) -> None:
+        if step < 3:
+            save_natively("out/best.pt", f"{step} {peer.is_replaying}")
+
+    with Peer() as peer:
+        peer.train(save, 1, 4)
+    before = contents(tmp_path)
+    with Peer() as peer:
+        resume(peer, save, 4)
+        with io.FileIO("out/best.pt") as file:
+            assert file.read() == b"\x002 False"
+        peer.finish()
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("mode", ["DELETE", "WAL"])
+def test_a_database_and_a_child_process_stay_open(mode: str) -> None:
+    def save(step: int) -> None:
+        with database:
+            database.execute("INSERT INTO steps VALUES (?)", [step])
+        assert child.stdin
+        assert child.stdout
+        print(step, file=child.stdin, flush=True)
+        child.stdout.readline()
+
+    command = "exec 3>>child.txt; while read x; do echo $x >&3; echo $x >step-$x; echo; done"
+    for is_resumed in (False, True):
+        with (
+            Peer() as peer,
+            closing(sqlite3.connect("log.db")) as database,
+            subprocess.Popen(["sh", "-c", command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child,
+        ):
+            database.executescript(f"PRAGMA journal_mode={mode}; CREATE TABLE steps(step PRIMARY KEY)")
+            if is_resumed:
+                resume(peer, save)
+                peer.files.finish(has_succeeded=True)
+            else:
+                peer.train(save, 1, 4)
+    with closing(sqlite3.connect("log.db")) as database:
+        assert database.execute("SELECT group_concat(step, '') FROM steps").fetchone() == ("123456",)
+    assert Path("child.txt").read_text().split() == [*"123456"]
+    assert len([*Path().glob("step-*")]) == 6
+
+
+def test_a_history_that_the_script_reads_and_rewrites_has_each_row_once() -> None:
+    def save(step: int) -> None:
+        path = Path("history.json")
+        path.write_text(json.dumps([*(json.loads(path.read_text()) if path.exists() else ()), step]))
+
+    with Peer() as peer:
+        peer.train(save, 1, 5)
+    with Peer() as peer:
+        resume(peer, save)
+    assert Path("history.json").read_text() == "[1, 2, 3, 4, 5, 6]"
+
+
+@pytest.mark.parametrize("num_published", range(3))
+def test_a_kill_during_the_publication_loses_nothing(num_published: int, tmp_path: Path) -> None:
+    def save(step: int) -> None:
+        Path(f"{step}.pt").write_bytes(b"\0stale" if peer.is_replaying else b"\0valid")
+        with open("log.txt", "a") as file:
+            print(step, file=file)
+
+    def replace(source: Path, target: Path) -> None:
+        if target.parent == tmp_path and next(published) == num_published:
+            raise KeyboardInterrupt
+        os.replace(source, target)
+
+    published = iter(range(3))
+    with Peer() as peer:
+        peer.train(save, 1, 4)
+    before = contents(tmp_path)
+    with Peer() as peer, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Path, "replace", replace)
+        with pytest.raises(KeyboardInterrupt):
+            resume(peer, save)
+    assert contents(tmp_path) == before
+    with Peer() as peer:
+        resume(peer, save, 5)
+        peer.finish()
+    assert contents(tmp_path) == before | {"5.pt": b"\0valid", "log.txt": b"1\n2\n3\n4\n5\n"}
+
+
+def test_a_replay_sees_the_files_that_control_it(tmp_path: Path) -> None:
+    Path("pause").touch()
+    with Peer() as peer:
+        peer.start_fast_forward()
+        subprocess.run(["mv", "pause", "stop"], cwd=tmp_path, check=True)
+        assert (os.path.exists("pause"), os.path.exists("stop")) == (False, True)
+
+
+def test_a_write_that_escapes_the_copy_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def save(step: int) -> None:
+        if step == 1:
+            for name in ("best.h5", "partial"):
+                save_natively(f"{tmp_path}/{name}", "stale" if peer.is_replaying else "valid")
+            os.replace(tmp_path / "partial", tmp_path / "renamed.h5")
+
+    with Peer() as peer:
+        peer.train(save, 1, 4)
+    with Peer() as peer:
+        resume(peer, save)
+    assert contents(tmp_path) == {"best.h5": b"\0stale", "best.h5.~1~": b"\0valid", "renamed.h5": b"\0valid"}
+    assert "earlier version is in best.h5.~1~" in capsys.readouterr().err
+
+
+def test_the_loss_of_the_copy_deletes_nothing(tmp_path: Path) -> None:
+    with Peer() as peer:
+        peer.train(lambda _: save_natively("last.pt", "valid"), 1, 2)
+        peer.start_fast_forward()
+        root = Path(os.getcwd().removesuffix(str(tmp_path)))
+        assert root.name == "tree"
+        with paused():
+            root.rename(root.with_name("lost"))
+        with pytest.raises(ClusterError):
+            peer.catch_up()
+    assert contents(tmp_path) == {"last.pt": b"\0valid"}
+
+
+def test_a_journal_of_version_0_3_is_read() -> None:
+    os.makedirs(".journal/first/relative")
+    for name, text in {".journal/first/relative/last.pt": "start", "last.pt": "4", "best.pt": "valid"}.items():
+        save_natively(name, text)
+    events = [
+        ["created", "best.pt", 0, 0, 0],
+        ["saving", "best.pt", 1, 0, 1],
+        ["saved", "best.pt", 1, os.stat("best.pt").st_mtime_ns, 0],
+        ["backed up", "last.pt", 0, 0, 0],
+        ["saving", "last.pt", 4, 0, 4],
+    ]
+    Path(".journal/first/events.jsonl").write_text("".join(f"\n{json.dumps(each)}" for each in events))
+    for last in (6, 8):
+        with Peer() as peer:
+            assert (os.path.exists("best.pt"), Path("last.pt").read_bytes()) == (False, b"\0start")
+            peer.files.expect({"began at": time.time() - 100})
+            resume(peer, lambda step: save_natively("last.pt" if step > 1 else "best.pt", str(step)), last)
+        assert [Path(name).read_text() for name in ("best.pt", "last.pt")] == ["\0valid", f"\0{last}"]
