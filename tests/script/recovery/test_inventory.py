@@ -154,6 +154,14 @@ def test_datasets_are_not_copied() -> None:
     assert torch.equal(execute(*script, saved), expected)
 
 
+def test_the_cache_of_a_dataset_is_neither_copied_nor_reported() -> None:
+    setup = "class Images: pass\ndata = Images(); data.cache = {}; loader = torch.utils.data.DataLoader(data)"
+    script = setup, "data.cache[step + is_replay] = torch.ones(10_000)", "len(data.cache)"
+    expected, saved = execute(*script)
+    assert len(saved) < 10_000
+    assert execute(*script, saved) == expected
+
+
 def test_a_dataset_is_not_hashed_again_for_each_state(monkeypatch: pytest.MonkeyPatch) -> None:
     inventory, data, spies = Inventory(), torch.ones(5 << 20), []
     inventory.begin()

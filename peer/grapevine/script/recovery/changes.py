@@ -18,27 +18,36 @@ from grapevine.system.torch_internals import as_plain_tensors, version_of
 #: other one, the checksum covers NUM_PROBES elements.
 HASHED_BYTES: Final = 16 << 20
 NUM_PROBES: Final = 4096
+#: Only this many tensors get a checksum, those with the shortest paths. A dataset can have one tensor for each sample.
+MAX_HASHED: Final = 4000
+#: An exact baseline hashes all tensors, up to this size in total. A mapped file can be much larger than the memory.
+EXACT_BYTES: Final = 16 << 30
 #: A container with more elements is searched only if its signature has changed. That covers the inside of NUM_OPENED elements.
 LONG, NUM_OPENED = 2000, 128
 
 
 class _Record(NamedTuple):
     tensor: weakref.ref[Tensor]
-    is_hashed: bool
+    num_probes: int | None
     fingerprint: object
 
 
 class Baseline:
     """The fingerprints of tensors at one moment. A view counts as the recorded tensors whose memory it shares."""
 
-    def __init__(self, tensors: Iterable[Tensor] = (), hashed_bytes: int = HASHED_BYTES) -> None:
+    def __init__(self, tensors: Iterable[Tensor] = (), *, is_exact: bool = False) -> None:
         self._records: dict[int, list[_Record]] = {}
-        for tensor in sorted({id(each): each for each in tensors}.values(), key=_size):
-            hashed_bytes -= _size(tensor)
-            self.add(tensor, is_hashed=hashed_bytes >= 0)
+        distinct = [*{id(each): each for each in tensors}.values()]
+        count, room = (len(distinct), EXACT_BYTES) if is_exact else (MAX_HASHED, HASHED_BYTES)
+        for tensor in sorted(distinct[:count], key=_size):
+            room -= _size(tensor)
+            self.add(tensor, None if room >= 0 else NUM_PROBES)
+        for tensor in distinct[count:]:
+            self.add(tensor, 0)
 
-    def add(self, tensor: Tensor, *, is_hashed: bool = False) -> None:
-        record = _Record(weakref.ref(tensor), is_hashed, _fingerprint(tensor, is_hashed))
+    def add(self, tensor: Tensor, num_probes: int | None = NUM_PROBES) -> None:
+        """Record a tensor. Its checksum covers this many elements, or with None all of them."""
+        record = _Record(weakref.ref(tensor), num_probes, _fingerprint(tensor, num_probes))
         self._records.setdefault(memory_of(tensor), []).append(record)
 
     def mark_changed(self, tensor: Tensor) -> None:
@@ -58,7 +67,7 @@ class Baseline:
                 for each in records
                 if (tensor := each.tensor()) is not None and memory_of(tensor) == memory
             ]
-            if alive and all(_fingerprint(tensor, each.is_hashed) == each.fingerprint for tensor, each in alive):
+            if alive and all(_fingerprint(tensor, each.num_probes) == each.fingerprint for tensor, each in alive):
                 found.add(memory)
         return found
 
@@ -79,7 +88,7 @@ def signature_of(reference: Reference) -> int | None:
     for _ in range(2):
         inner = gc.get_referents(*(each for each in inner if type(each) in CONTAINERS))[:LONG]
         opened += inner
-    tensors = (_fingerprint(each, is_hashed=False) for each in opened if _has_values(type(each)))
+    tensors = (_fingerprint(each, NUM_PROBES) for each in opened if _has_values(type(each)))
     return hash((sum(map(id, elements)), versions, *tensors))
 
 
@@ -96,8 +105,8 @@ def _version(tensor: Tensor) -> int:
         return 0 if tensor.is_inference() else version_of(tensor)
 
 
-def _fingerprint(tensor: Tensor, is_hashed: bool) -> Any:
-    if (values := dense(tensor)) is None or not values.numel():
+def _fingerprint(tensor: Tensor, num_probes: int | None) -> Any:
+    if num_probes == 0 or (values := dense(tensor)) is None or not values.numel():
         return _version(tensor)
-    values = compact(values) if is_hashed else spaced(values, NUM_PROBES)
+    values = compact(values) if num_probes is None else spaced(values, num_probes)
     return _version(tensor), int(checksum(values.resolve_conj().resolve_neg()))

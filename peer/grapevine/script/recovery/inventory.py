@@ -19,13 +19,21 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.position import ShardPosition
-from grapevine.script.recovery.changes import HASHED_BYTES, Baseline, memory_of, signature_of
+from grapevine.script.recovery.changes import Baseline, memory_of, signature_of
 from grapevine.script.recovery.encoding import TensorTable, decode, encode, stored
 from grapevine.script.recovery.models import Model, find_models, paired, read_models, restore_model
-from grapevine.script.recovery.references import Reference, elements_of, follow, walk, without_comprehensions
+from grapevine.script.recovery.references import (
+    CONTAINERS,
+    Reference,
+    elements_of,
+    follow,
+    walk,
+    without_comprehensions,
+)
 from grapevine.script.recovery.registered import REGISTERED
 from grapevine.script.recovery.shard_variables import ShardVariables
 from grapevine.script.recovery.tensor_values import dense, resolved
@@ -40,15 +48,13 @@ from grapevine.script.recovery.variables import (
     write_values,
 )
 from grapevine.script.state.constants import is_large
-from grapevine.script.state.heap import all_modules
+from grapevine.script.state.heap import all_modules, instances_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.scope import join_scope
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import outside_transforms, own_buffers, own_parameters, tree_leaves
 
-#: A process's first replay hashes all its variables, up to this size. A mapped file can be much larger than the memory.
-VERIFIED_BYTES: Final = 16 << 30
 #: The variables are watched in this many steps before the end of a replay.
 WATCHED_STEPS: Final = 6
 MAX_NAMED: Final = 4
@@ -96,6 +102,7 @@ class Inventory:
         self.shard: Callable[[], ShardPosition] | None = None
         self._start, self._has_begun, self._copies_frozen = Baseline(), False, False
         self._data: dict[int, int] = {}  # the signatures of the long containers at the start, by their ids
+        self._datasets: tuple[type, ...] = ()  # their classes need not inherit from `Dataset`
         self._lengths: dict[int, int] = {}  # of the lists at the start
         self._replay: Baseline | None = None
         self._num_replays = self._num_replayed = 0
@@ -109,6 +116,8 @@ class Inventory:
         self._copies_frozen = copies_frozen
         if self._has_begun:
             return
+        kinds = (type(vars(each).get("dataset")) for each in instances_of(DataLoader))
+        self._datasets = tuple(each for each in kinds if not issubclass(each, CONTAINERS))
         references, _ = self._walk(is_start=True)
         self._has_begun = True
         self._lengths = {id(each.value): len(each.value) for each in references if type(each.value) in (list, deque)}
@@ -133,7 +142,7 @@ class Inventory:
                 return False
             return reference.path not in closed
 
-        return walk(enters), data
+        return walk(enters, datasets=self._datasets), data
 
     def _variables(
         self, references: Sequence[Reference], trained: Trained, unchanged: Container[int]
@@ -257,7 +266,7 @@ class Inventory:
         references, _ = self._walk()
         # Other peers may be waiting during a later replay.
         with outside_transforms():
-            self._replay = Baseline(_tensors(references), HASHED_BYTES if self._num_replays else VERIFIED_BYTES)
+            self._replay = Baseline(_tensors(references), is_exact=not self._num_replays)
         self._num_replays, self._num_replayed = self._num_replays + 1, 0
         if self.shard is not None:
             self._watched.see(self.shard(), references, is_near=False)

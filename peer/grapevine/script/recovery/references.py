@@ -91,12 +91,17 @@ class Reference(NamedTuple):
         return f"{self.parent.name}.{key}".lstrip(".")
 
 
-def walk(enters: Callable[[Reference], bool] = lambda _: True, paths: Container[str] | None = None) -> list[Reference]:
+def walk(
+    enters: Callable[[Reference], bool] = lambda _: True,
+    paths: Container[str] | None = None,
+    datasets: tuple[type, ...] = (),
+) -> list[Reference]:
     """Return each reference to a tensor, and the shortest path to each other object that may hold one.
 
     Args:
         enters: Returns whether to search inside an object.
         paths: Follow exactly these paths, even if an object has a shorter one.
+        datasets: Further classes that count as a `Dataset`.
     """
     queue, sets, found = deque(_roots()), deque[Reference](), list[Reference]()
     seen, num_left = {id(each.value): each.value for each in queue}, MAX_LIBRARY_REFERENCES
@@ -122,7 +127,7 @@ def walk(enters: Callable[[Reference], bool] = lambda _: True, paths: Container[
                 is_own = owner.is_users
             else:
                 is_own = is_users(kind) or (issubclass(kind, type) and _is_users(value))
-            is_data = issubclass(kind, Dataset | DataLoader) or owner.is_in_dataset
+            is_data = issubclass(kind, (Dataset, DataLoader, *datasets)) or owner.is_in_dataset
             found.append(reference := Reference(path, value, owner, is_own, is_data))
             if enters(reference):
                 (sets if issubclass(kind, set | frozenset) else queue).append(reference)

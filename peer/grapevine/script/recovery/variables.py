@@ -110,9 +110,11 @@ def is_verified(tensor: Tensor, kind: str, digest: Sequence[float]) -> bool:
 def write_values(pairs: Iterable[tuple[Tensor, Tensor]], start: Baseline) -> None:
     """Give each dense tensor its saved value. A new view gets memory of its own, because its base may be a dataset."""
     written: set[int] = set()
-    for tensor, value in sorted(pairs, key=lambda pair: -compact(pair[1]).nbytes):  # a base comes before its views
+    for tensor, saved in sorted(pairs, key=lambda pair: -compact(pair[1]).nbytes):  # a base comes before its views
         own = dense(tensor)
         assert own is not None
+        is_float = own.is_floating_point() and saved.is_floating_point()
+        value = saved.to(own.dtype) if is_float else saved  # hosts may compute in different precisions
         fits = (own.shape, own.dtype) == (value.shape, value.dtype)
         if (
             fits and compact(own).shape == compact(value).shape and torch.equal(_bytes(own), _bytes(value))
