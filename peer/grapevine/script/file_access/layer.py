@@ -186,7 +186,7 @@ class FileLayer(FilePolicy):
 
     def describe(self) -> dict[str, Any]:
         """Return what `expect` needs, for a checkpoint."""
-        with paused(), self._lock:
+        with paused(), self._for_change():  # so the journal is never behind a checkpoint
             return self._history.describe({*map(original, self._withheld.files())})
 
     def expect(self, described: Mapping[str, Any]) -> None:

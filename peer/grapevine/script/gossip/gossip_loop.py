@@ -125,8 +125,9 @@ class GossipLoop(Engine):
         return new
 
     def _is_behind(self) -> bool:
-        script = self._script
-        return script is not None and script.count.steps < script.mixed.position and not script.is_current
+        if (script := self._script) is None or script.is_current:
+            return False
+        return script.count.steps < script.mixed.position or script.skipped.is_pending
 
     # for the cluster
 

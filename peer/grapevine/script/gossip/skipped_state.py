@@ -49,6 +49,11 @@ class SkippedState:
             "point": [*map(float, self._point)]
         }
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether the script's variables are stale until a later point of its loop."""
+        return self._saved is not None and self._saved["point"][2] != Moment.AFTER_LOOP
+
     def skip_to(self, position: int) -> None:
         if position > self._count.steps:
             self._position = position
