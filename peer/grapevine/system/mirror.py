@@ -37,4 +37,4 @@ def is_private(path: Path) -> bool:
 
 def original(path: Path) -> Path:
     """Map an absolute path in a private copy back to the user's file. Other paths are returned unchanged."""
-    return Path(_IN_TREE.sub("/", str(path)))
+    return Path(_IN_TREE.sub("/", str(path))) if PREFIX in str(path) else path

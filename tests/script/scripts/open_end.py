@@ -6,7 +6,7 @@ runs read the decision. The environment variable OPEN_END has the path of the fo
 from __future__ import annotations
 
 import os
-import posix  # Grapevine replaces `os.symlink` during a fast-forward
+import posix  # during a fast-forward, the functions of `os` use a private copy
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count, takewhile
@@ -18,8 +18,8 @@ def has_ended(num_steps: int) -> bool:
     folder = Path(os.environ["OPEN_END"])
     decision = folder / str(num_steps)
     with suppress(FileExistsError):  # a link gets its name and its content at once
-        posix.symlink("end" if (folder / "enough").exists() else "continue", decision)
-    return os.readlink(decision) == "end"
+        posix.symlink("end" if posix.access(folder / "enough", os.F_OK) else "continue", decision)
+    return posix.readlink(decision) == "end"
 
 
 def steps(multiple: int = 1) -> Iterator[int]:

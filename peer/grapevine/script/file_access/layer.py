@@ -363,11 +363,13 @@ class FileLayer(FilePolicy):
         self._models[place] = None
 
     def read(self, path: Any, how: Read) -> Any:
+        if not self._redirection and self._history.results.is_cached(path):
+            return path
         policy, history = self._policy(), self._history
         found = policy.read(path, how)
         if how != "content":
             return found
-        if history.wants_read(os.fsdecode(path)):
+        if self._run is not None and history.wants_read(os.fsdecode(path)):
             for follows in (False, True):
                 history.see_read(original(policy.place(path, follows=follows)))
         if found is not path and not self._now.is_replaying and os.getpid() == self._pid:
@@ -378,6 +380,8 @@ class FileLayer(FilePolicy):
         return found
 
     def find_missing(self, path: Any, how: Read) -> Any:
+        if self._history.results.is_cached(path):
+            return None
         found, replay = self._policy().find_missing(path, how), self._replay
         if found is None and replay is not None and replay.may_appear(place := replay.place(path)):
             return self._withheld.inner.find_missing(place, how)

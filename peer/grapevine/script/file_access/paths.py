@@ -39,6 +39,7 @@ class Results:
         caches = [absolute_path(path) for name, path in os.environ.items() if CACHES.fullmatch(name) and path]
         caches += [Path(sys.prefix, "lib"), Path(sys.base_prefix, "lib")]
         self._caches = [each for each in map(original, caches) if not self.home.is_relative_to(each)]
+        self._prefixes = tuple(os.path.join(each, "") for each in self._caches)
         self._checkpoints = None if checkpoints is None else self.home / checkpoints
 
     def __contains__(self, path: Path) -> bool:
@@ -46,10 +47,14 @@ class Results:
         names = path.parts[len(self.home.parts) :] if is_inside(path, self.home) else path.parts
         return not any(map(is_hidden, names)) and self.is_near(path)
 
+    def is_cached(self, path: Any) -> bool:
+        """Quickly recognize most paths of caches and installed packages, which imports use by the thousands."""
+        return os.fsdecode(path).startswith(self._prefixes)
+
     def is_near(self, path: Path) -> bool:
         """Return whether an absolute path is a result, or a hidden file among results."""
         path = original(path)
-        if any(is_inside(path, each) for each in self._caches):
+        if self.is_cached(f"{path}{os.sep}"):
             return False
         if path.parent == self._checkpoints and OWN_NAMES.fullmatch(path.name):
             return False

@@ -136,6 +136,9 @@ class Replay(Overlay):
         """Return a file that has appeared during the replay, or an input that the user added after the run began."""
         if self.may_appear(place := self.place(path, follows=how != "link")):
             return place if os.path.lexists(place) else None
+        is_native = self._base is None and disk.is_file(place) and disk.modification_time(place) > self.began_at
+        if is_native and absolute_path(path) == place and place not in self.removed:
+            return place  # native code has written it, by this path
         is_hidden = how == "content" and not self.hidden.isdisjoint((place, *place.parents))
         is_output = self.history.is_written(original(place)) or place.name.endswith(MODELS) or place in self.removed
         return place if is_hidden and not is_output and place.is_file() else None
