@@ -139,7 +139,7 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
         time.sleep(0.02)
     killed.kill()
 
-    outputs = run_local(machine, tmp_path, 2, f"{options} --run renamed", arguments)
+    outputs = run_local(machine, tmp_path, 2, f"{options} --run renamed --resume-changed", arguments)
     position = re.search(r"the run is at step (\d+)", outputs[0])
     assert position, outputs[0]
     assert int(position[1]) < 60

@@ -8,7 +8,9 @@ from typing import Final, NamedTuple
 
 from grapevine.script.recovery.syntax import assignments, name_of, nodes_of
 
-_CLOCKS: Final = frozenset(("time", "monotonic", "perf_counter", "process_time", "default_timer", "clock", "timestamp"))
+_CLOCKS: Final = frozenset(
+    ("time", "monotonic", "perf_counter", "process_time", "thread_time", "default_timer", "clock", "timestamp")
+)
 _CONVERSIONS: Final = frozenset(("int", "float", "round", "min", "max"))
 
 
