@@ -118,7 +118,7 @@ def test_a_read_that_is_too_large_for_the_log_stops_the_script(machine: Start, t
 def test_zeros_decide_nothing_with_a_checkpoint_without_reads(machine: Start, tmp_path: Path) -> None:
     machine(*RESUME, "train.py", STALL="1").finish(77)
     found = files.read(files.files_in(tmp_path / "saved")[0])
-    state = {name: value for name, value in unpack_tree(bytes(found.state)).items() if name != "variables"}
+    state = {name: value for name, value in unpack_tree(bytes(found.state)).items() if name != "has reads"}
     records = read_records(tmp_path / "saved", found.header.parts)
     kept = [each for each in records if getattr(decode(each.brief), "name", "") != "reads"]
     LogWriter(tmp_path / "saved").write(found.header._replace(parts=()), [kept], [], pack_tree(state).numpy().data)
