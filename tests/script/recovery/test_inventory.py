@@ -140,6 +140,12 @@ def test_values_per_sample_are_restored_but_another_peer_keeps_its_batch(shard: 
     torch.testing.assert_close(found, (expected, batch if shard == 4 else torch.zeros(3, 3)))
 
 
+def test_scores_by_file_name_are_restored_and_keep_the_names_of_the_new_folder() -> None:
+    script = "scores = {}", "scores[f'version_{is_replay:d}/{step}.ckpt'] = out.mean()", "scores"
+    found = execute(*script, execute(*script, shard=4)[1], shard=4)
+    assert found == {f"version_1/{step}.ckpt": step for step in range(1, STEPS + 1)}
+
+
 def test_a_view_of_the_data_is_not_overwritten_with_other_samples() -> None:
     script = "data = numpy.arange(40.0)", "x = torch.from_numpy(data[step + is_replay :][:4])", "data"
     expected, saved = execute(*script, shard=4)

@@ -230,7 +230,7 @@ class Inventory:
             id(owner.value)
             for each in changed
             for owner in each.owners()
-            if owner.is_a(list, deque) or owner is each.parent
+            if owner.is_a(list, deque) or (owner is each.parent and owner.is_users)
         }
 
         def has_grown(each: Reference) -> bool:

@@ -7,6 +7,7 @@ Checkpoints contain these paths. Other threads may change the objects during a w
 from __future__ import annotations
 
 import ctypes
+import os
 import re
 import sys
 import traceback
@@ -117,6 +118,8 @@ def walk(
             if type(kind).__hash__ is None or is_leaf(kind):
                 continue
             path = f"{owner.path}/{_text(key, index)}"
+            if paths is not None and type(key) is str and path not in paths:  # formats 2 and 3 have file names in paths
+                path = f"{owner.path}/{key}"
             if id(value) in seen if paths is None else path not in paths:
                 continue
             if issubclass(kind, Tensor):
@@ -146,14 +149,16 @@ def without_comprehensions(path: str) -> str:
 
 
 def _text(key: Any, index: int) -> str:
-    """Return a key as a part of a path. An object or an `id()` differs between processes, so its position stands for it."""
+    """Return a key for a path. An object, an `id()` or a file's folder can differ between runs, so a position stands for it."""
     return str(key) if _is_portable(key) else f"#{index}"
 
 
 def _is_portable(key: Any) -> bool:
     if issubclass(kind := type(key), tuple):
         return all(map(_is_portable, key))
-    return issubclass(kind, str | float) or (issubclass(kind, int | numpy.integer) and key < 1 << 32)
+    if issubclass(kind, str):
+        return os.sep not in key or not (os.path.isabs(key) or os.path.splitext(key)[1])
+    return issubclass(kind, float) or (issubclass(kind, int | numpy.integer) and key < 1 << 32)
 
 
 def _is_leaf(kind: type) -> bool:

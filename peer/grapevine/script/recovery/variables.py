@@ -192,7 +192,8 @@ def refill(container: Any, described: str, tensors: Sequence[Tensor], accelerato
     if type(saved) is not type(container):
         return
     own, other = _layout(container), _layout(saved)
-    if own.keys() != other.keys() if isinstance(container, dict) else own != other:
+    # Other variables may hold the keys of a dict, so it keeps them if only their names differ.
+    if len(own) != len(other) if isinstance(container, dict) else own != other:
         container.clear()
         add = container.update if isinstance(container, dict) else container.extend
         add(decode(tree, tensors, accelerator))
