@@ -35,7 +35,7 @@ def main() -> None:
     module, weights, early = copy.deepcopy(model), copy.deepcopy(model.state_dict()), torch.zeros(())
     if hasattr(grapevine, "register_state"):
         grapevine.register_state("visits", visits)
-    for step, batch in enumerate(DataLoader(x, 4)):  # type: ignore[arg-type, var-annotated]
+    for step, batch in enumerate(DataLoader(x, 4)):  # type: ignore[arg-type]
         if step == int(os.environ.get("EXIT_AT", -1)):
             sys.exit()
         optimizer.zero_grad()
