@@ -123,7 +123,7 @@ async def test_every_declared_metric_is_exported() -> None:
     assert all(
         sum(page[name].values()) == 1 for name in ("grapevine_state", "grapevine_build_info", "grapevine_run_info")
     )
-    assert sum(page["grapevine_neighbor_state"].values()) == 2
+    assert sum(page["grapevine_neighbor_state"].values()) in (2, 3)  # the ring may have closed around peer 3
 
 
 @pytest.mark.slow

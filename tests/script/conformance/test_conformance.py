@@ -16,6 +16,7 @@ from grapevine.checkpoints.script_checkpoints import files_in
 from tests.ports import free_address
 from tests.script.conformance import train
 from tests.script.machines import PATIENCE_SECONDS, Machine, Start, machines
+from tests.script.shared_batches.commands import PATIENT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 
@@ -70,7 +71,9 @@ def start_in(folder: Path, machine: Start, options: str, pace: Path) -> Machine:
     if not folder.exists():
         folder.mkdir()
         shutil.copy(train.__file__, folder)
-    words = ["run", "--metrics-port", "-1", *options.split(), "train.py"]
+    # An idle peer of loader sharding gets only the final model, and the load of the computer decides which peer is idle.
+    program = [PATIENT] if "--split loader --join" in options else []
+    words = [*program, "run", "--metrics-port", "-1", *options.split(), "train.py"]
     return machine(*words, folder=folder, PACE=str(pace), TEST_REAL_PLANNER="1")
 
 
@@ -106,12 +109,10 @@ def test_a_late_peer(engine: str, machine: Start, expected: Results, tmp_path: P
     (tmp_path / "slow").touch()
     first = start_in(tmp_path / "first", machine, options, tmp_path)
     first.wait_for(f"^step {train.HOLD_STEP}$")
-    # With loader sharding, the steps stay slow on both peers, because one of them would otherwise become idle.
-    late = start_in(tmp_path / "late", machine, options, tmp_path if engine == "loader" else tmp_path / "unhindered")
+    late = start_in(tmp_path / "late", machine, options, tmp_path / "unhindered")
     late.wait_for(f"^step {train.HOLD_STEP}$")
     first.wait_for_more("^step ", 3)
-    if engine != "loader":
-        (tmp_path / "slow").unlink()
+    (tmp_path / "slow").unlink()
     output = first.finish() + late.finish()
     wrong = differences(results_in(tmp_path / "first"), expected, TOLERANCES[engine])
     assert not wrong, f"{output}\nfirst peer: {wrong}"

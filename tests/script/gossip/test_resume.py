@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
 from tests.script.gossip.runs import QUIET
 from tests.script.machines import PATIENCE_SECONDS, Start
@@ -39,20 +38,18 @@ main()
 
 
 @pytest.mark.parametrize("options", ["--partition own", pytest.param("--algorithm dpsgd", marks=pytest.mark.nightly)])
-def test_a_longer_run_needs_resume_changed_and_repeats_the_history(
-    options: str, machine: Start, tmp_path: Path
-) -> None:
+def test_a_longer_run_warns_and_repeats_the_history(options: str, machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     run = "run", *QUIET, "--local", "2", "--closing", "barrier", "--checkpoint", "saved", *options.split()
     first = machine(*run, "train.py", "2").finish()
-    assert "it belongs to `train.py 2`" in machine(*run, "train.py", "3").finish(ExitCode.CONFIG)
-    (tmp_path / "train.py").write_text(f"{SCRIPT}print('done')")
-    assert "train.py has changed" in machine(*run, "train.py", "2").finish(ExitCode.CONFIG)
-    second = machine(*run, "--resume-changed", "train.py", "3").finish()
+    second = machine(*run, "train.py", "3").finish()
+    assert "although it belongs to `train.py 2`" in second
     before, after = (re.findall("^epoch .*", each, re.MULTILINE) for each in (first, second))
     assert len(before) == 5
     assert after[:-1] == before, second
-    assert "warning" not in second
+    (tmp_path / "train.py").write_text(f"{SCRIPT}print('done')")
+    machine(*run, "train.py", "3").wait_for("although .*train.py has changed")
+    assert second.count("warning") == 1
 
 
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", pytest.param("dpsgd", marks=pytest.mark.nightly)])

@@ -46,17 +46,13 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
 
 
 def _check_gossip_command(request: ClusterRequest, folder: Path, words: Sequence[str]) -> None:
-    """Raise ConfigError if the script or its arguments have changed since the checkpoints in a folder."""
+    """Warn if the script or its arguments have changed. This is no error, because users extend a run by raising its epochs."""
     if request.resumes_changed or not files.has_checkpoints(folder):
         return
     if (saved := recorded_command(folder, words)) is None or not (changes := files.changes(saved, words)):
         return
-    if request.seed is None and [*saved.words] != [*words]:  # another host may share the folder
-        print_warning(f"this command continues from {folder}, although {changes}")
-        return
-    raise ConfigError(
-        f"--checkpoint: can't continue from {folder}, because {changes}. Choose another folder to start from scratch, or add "
-        "--resume-changed if the saved steps would be the same"
+    print_warning(
+        f"this command continues from {folder}, although {changes}. Choose another folder to start from scratch"
     )
 
 

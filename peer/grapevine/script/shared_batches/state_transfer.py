@@ -172,5 +172,8 @@ class StateReceiver:
         if not has_model:
             self._gradients.whole_loss = ()
             raise TrainingComplete
-        print_notice("the other peers finished; this peer has their final model, and its remaining epochs are empty")
+        print_notice(
+            "the other peers finished; this peer has their final model, and its remaining epochs are empty. "
+            "Take logs, the best model and the files of each epoch from a peer that ran all steps"
+        )
         self._batches.end()
