@@ -206,7 +206,8 @@ import numpy, torch
 from torch.utils.data import DataLoader, IterableDataset
 
 def draw():
-    noise.extend([torch.rand((), dtype=torch.float64).item(), numpy.random.rand(), random.random()])
+    # Unlike `item()`, this read is not replayed in skipped steps.
+    noise.extend([float(numpy.from_dlpack(torch.rand((), dtype=torch.float64))), numpy.random.rand(), random.random()])
 
 class Stream(IterableDataset):
     def __iter__(self):
