@@ -45,9 +45,13 @@ def find_models(
     trained: Sequence[Tensor], stored: Iterable[Tensor], used: Sequence[nn.Module], references: Iterable[Reference]
 ) -> list[Model]:
     """Return the models: first the trained ones, then those in `used`, and then the others by their paths."""
-    gc.collect()
     roots, includes = select(trained, with_followers=True)
     paths = {id(each.value): each.path for each in references if each.is_a(nn.Module)}
+    # A collection is slow, and only a model that no variable refers to can be garbage.
+    if any(id(root) not in paths and [*root.parameters(), *root.buffers()] for root in roots):
+        roots.clear()
+        gc.collect()
+        roots, includes = select(trained, with_followers=True)
     order = {id(each): number for number, each in enumerate((*trained, *used))}
 
     def rank(root: nn.Module) -> tuple[float, str]:
