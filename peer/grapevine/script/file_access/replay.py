@@ -14,7 +14,7 @@ import stat
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from grapevine.script.file_access import disk, logs, overlay
 from grapevine.script.file_access.escapes import Escapes
@@ -27,6 +27,8 @@ from grapevine.system.mirror import in_mirror, original
 
 #: Files are copied up to this total size. The others are references.
 MAX_BYTES = 64 << 20
+#: Folders that have neither changed in this run nor contain a model are copied up to this many entries, the smallest first.
+MAX_OLD_ENTRIES: Final = 300
 
 
 class Replay(Overlay):
@@ -66,6 +68,7 @@ class Replay(Overlay):
         history = self.history
         found = history.survey()
         added = history.added_paths(found) if rewinds else set()
+        found = _likely_outputs(found, history)
         self.hidden = {place for each in added for place in self._places(each)} | shadows.keys()
         for folder in {Path.cwd(), *(each.parent for each in self.hidden), *(self._places(each)[0] for each in found)}:
             self.expand(folder)
@@ -300,3 +303,14 @@ class Replay(Overlay):
             for place, entry, _ in self.changes()
             if disk.is_file(entry) and not disk.is_binary(entry)
         }
+
+
+def _likely_outputs(found: Survey, history: History) -> Survey:
+    """Leave out the folders that probably contain data, because each entry delays a peer that is behind."""
+    since, room, chosen = history.trained_at, MAX_OLD_ENTRIES, Survey()
+    for folder, names in sorted(found.items(), key=lambda item: len(item[1])):
+        is_used = folder == history.results.home or disk.modification_time(folder) >= since
+        is_used = is_used or any(each.st_mtime_ns >= since or name.endswith(MODELS) for name, each in names.items())
+        if is_used or (room := room - len(names)) >= 0:
+            chosen[folder] = names
+    return chosen
