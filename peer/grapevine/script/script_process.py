@@ -13,6 +13,7 @@ import os
 import runpy
 import shutil
 import signal
+import sqlite3  # noqa: F401  # the file layer patches it only if it is loaded
 import sys
 import threading
 import time

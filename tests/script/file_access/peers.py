@@ -13,20 +13,23 @@ from grapevine.launch.folders.private_copy import PrivateCopy
 from grapevine.script.file_access.layer import FileLayer, ScriptPosition, Workplace
 from grapevine.script.file_access.policy import paused
 from grapevine.script.file_access.runs import Run
+from grapevine.system.mirror import original
 
 
 class Peer(ExitStack):
     """One start of a script. To leave the `with` block without `finish` is like a kill. A `run` of None has no journal."""
 
-    def __init__(self, run: str | None = "first", copy: PrivateCopy | None = None) -> None:
+    def __init__(self, run: str | None = "first", copy: PrivateCopy | None = None, parent: Peer | None = None) -> None:
         super().__init__()
         self.steps, self.is_replaying, self.stale_reads = 0, False, list[str]()
-        journals = Path(".journal").absolute()
+        journals = original(Path(".journal").absolute())
         next_file_time()
         self.callback(next_file_time)
-        temporary = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.temporary: Path = parent.temporary if parent else Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.enter_context(chdir(os.curdir if copy is None else str(copy.cwd)))
-        self.files = FileLayer(Workplace(temporary=temporary, private=copy.folder if copy else None))
+        self.files = FileLayer(
+            Workplace(temporary=self.temporary, is_child=parent is not None, private=copy.folder if copy else None)
+        )
         self.files.position = lambda: ScriptPosition(self.steps, self.steps, self.is_replaying)
         self.files.on_stale_read = self.stale_reads.append
         self.enter_context(self.files.active())

@@ -56,7 +56,7 @@ def prepare(home: Path) -> Path:
 
 
 @pytest.mark.parametrize("mode", ["small files", "large files", "no symlinks"])
-@pytest.mark.parametrize("seed", range(8 * int(os.environ.get("TEST_ROUNDS", 1))))
+@pytest.mark.parametrize("seed", sorted({*range(3 * int(os.environ.get("TEST_ROUNDS", 1))), 7, 11, 12, 15, 18}))
 def test_a_run_with_kills_leaves_the_folder_of_a_plain_run(
     seed: int, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import filecmp
+import hashlib
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -43,7 +43,7 @@ class Conflicts:
         while self._aside:
             path, aside = self._aside.popitem()
             with suppress(OSError):
-                if not os.path.lexists(path) or filecmp.cmp(path, aside, shallow=False):
+                if not os.path.lexists(path) or _digest(path) == _digest(aside):
                     aside.replace(path)
                     continue
                 history.labels.see_move(path, aside)
@@ -52,3 +52,8 @@ class Conflicts:
                 print_warning(
                     f"this run's version of {history.name(path)} is in {history.name(aside)}, because the file was changed outside this run"
                 )
+
+
+def _digest(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()

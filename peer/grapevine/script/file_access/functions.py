@@ -9,7 +9,7 @@ import builtins
 import io
 import os
 import shutil
-import sqlite3
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -160,7 +160,6 @@ TRANSLATIONS: Final = (
     Translation(safetensors.torch, "save_file serialize_file", _save, "tensors filename"),
     Translation(safetensors.torch, "load_file safe_open", _load, "filename"),
     Translation(safetensors, "safe_open", _load, "filename"),
-    *(Translation(owner, "connect", _connect, "database") for owner in (sqlite3, sqlite3.dbapi2)),
     *(Translation(owner, "open", _open, "file") for owner in (io, builtins)),
     Translation(os, "open", _open_descriptor, "path flags"),
     Translation(os, "stat access listxattr", partial(_read, "status")),
@@ -206,7 +205,12 @@ def translated(policy: FilePolicy) -> Iterator[None]:
         return new
 
     with ExitStack() as stack:
-        for each in TRANSLATIONS:
+        # An import could hide a module of the program that joins. `grapevine run` has imported these.
+        databases = [
+            Translation(sys.modules.get(name), "connect", _connect, "database")
+            for name in ("sqlite3", "sqlite3.dbapi2")
+        ]
+        for each in (*TRANSLATIONS, *databases):
             for name in filter(partial(hasattr, each.owner), each.names.split()):
                 stack.enter_context(patched(each.owner, name, partial(wrap, each)))
         stack.enter_context(patchable_glob())

@@ -184,11 +184,15 @@ class FileJournal:
         return self._stored("replaced", path)
 
     def discard(self) -> None:
-        """Delete the journal of an earlier run, and its empty folders, from which a script might try to resume."""
+        """Delete the journal of an earlier run."""
+        self.remove_empty_folders()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def remove_empty_folders(self) -> None:
+        """Delete the folders that a replay has left without files, because a script might try to resume from them."""
         for each in sorted(self.incomplete, reverse=True):
             with suppress(OSError):
                 each.rmdir()
-        shutil.rmtree(self.folder, ignore_errors=True)
 
     def _name(self, path: Path) -> str:
         return str(path.relative_to(self._home) if is_inside(path, self._home) else path)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import io
 import os
-import pickle
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -135,8 +134,7 @@ class FileLayer(FilePolicy):
                 history.journal = run.find_journal(history, workplace.words, is_standby=bool(workplace.private))
             if workplace.is_child:
                 with suppress(FileNotFoundError):
-                    self._replay = replay = pickle.loads(self._loan.read_bytes())
-                    replay.history = history
+                    self._replay = Replay.from_json(self._loan.read_text(), history)
             elif history.last_step or run.has_checkpoint:
                 if not workplace.private:
                     self._scratch.take_over(repr((run.journals, workplace.words)))
@@ -167,7 +165,7 @@ class FileLayer(FilePolicy):
         """Let a child process that borrows the connection continue the replay."""
         with paused():
             if self._replay is not None:
-                self._loan.write_bytes(pickle.dumps(self._replay))
+                self._loan.write_text(self._replay.to_json())
 
     @property
     def _loan(self) -> Path:
@@ -284,7 +282,7 @@ class FileLayer(FilePolicy):
             self._catch_up(replay, was_stale=True)
         if before.steps < history.last_step <= now.steps and not (self._run and self._run.is_resumed is None):
             if now.is_replaying:
-                replay.adopt(self._flushed(), is_covered=True, stays_stale=True)
+                replay.adopt(self._flushed(), is_covered=True)
             elif not replay.has_adopted:
                 self._catch_up(replay, was_stale=False)
             self._flushed()
@@ -298,7 +296,7 @@ class FileLayer(FilePolicy):
         if was_stale and (is_covered or not self.has_own_results):
             replay.end_stale(open_files)
         if not replay.is_later:
-            replay.adopt(open_files, is_covered=is_covered, stays_stale=False)
+            replay.adopt(open_files, is_covered=is_covered)
         if self.has_own_results and not history.last_step:
             replay.stale.clear()
 

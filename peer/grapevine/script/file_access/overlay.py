@@ -56,8 +56,8 @@ class Overlay(FilePolicy):
         self.hidden: set[Path] = set()
         self.removed: set[Path] = set()
         self.modes: dict[int, Write] = {}
-        self.made: list[Path] = []
-        root.parent.mkdir(0o700, parents=True)
+        self.made: set[Path] = set()
+        root.parent.mkdir(0o700, parents=True, exist_ok=True)
 
     # entries
 
@@ -269,7 +269,7 @@ class Overlay(FilePolicy):
         if is_inside(entry, self.root) and not is_inside(absolute_path(path), self.root):
             with suppress(OSError):  # native code may use this path next
                 os.mkdir(path)
-                self.made.append(self.outside(entry))
+                self.made.add(self.outside(entry))
 
     def enter(self, call: Call, path: Any) -> None:
         if CAN_LINK and self._covers(path):

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import stat
@@ -58,14 +59,30 @@ class Replay(Overlay):
         here = Path.cwd()
         self._base = None if here == original(here) else here.parents[len(original(here).parts) - 2]
 
-    def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "history"}
+    def to_json(self) -> str:
+        """Describe a replay before its first step, for a child process that continues it."""
+        versions = [[*each.items()] for each in (self.shown, self.copies)]
+        places = [[*each] for each in (self.hidden, self.removed, self.rewound, self.made)]
+        return json.dumps([self.root, self._base, self.began_at, [*self.modes.items()], versions, places], default=str)
+
+    @classmethod
+    def from_json(cls, text: str, history: History) -> Replay:
+        root, base, began_at, modes, versions, places = json.loads(text)
+        replay = cls(Path(root), history, is_later=False)
+        replay._base, replay.began_at, replay.modes = base and Path(base), began_at, dict(modes)
+        replay.shown, replay.copies = (
+            {Path(name): version and disk.Version(*version) for name, version in each} for each in versions
+        )
+        replay.hidden, replay.removed, replay.rewound, replay.made = ({*map(Path, each)} for each in places)
+        return replay
 
     # the beginning
 
     def prepare(self, shadows: Mapping[Path, Path | None], *, rewinds: bool) -> None:
         """Fill the overlay. `shadows` is what the script sees of an earlier replay."""
         history = self.history
+        if rewinds and history.journal and self._base is None:
+            history.journal.remove_empty_folders()
         found = history.survey()
         added = history.added_paths(found) if rewinds else set()
         found = _likely_outputs(found, history)
@@ -166,9 +183,15 @@ class Replay(Overlay):
             and absolute_path(target) == end
             and not os.path.lexists(end)
         )
+        is_prepared = is_prepared and not self.history.is_written(end)
         if is_prepared and disk.is_file(entry := self.entry(end)):  # native code may read such a new cache next
             disk.put(self.stored(end), end)
             self.shown[end], self.copies[end] = disk.version_of(end), disk.version_of(entry)
+
+    def make_folder(self, call: Call, path: Any) -> None:
+        super().make_folder(call, path)
+        if (place := self.place(path)) in self.made and self.history.journal and self.history.is_recording:
+            self.history.journal.add("incomplete", original(place))
 
     # stale files
 
@@ -215,14 +238,13 @@ class Replay(Overlay):
 
     # the files of the interrupted run
 
-    def adopt(self, open_files: disk.OpenFiles, *, is_covered: bool, stays_stale: bool) -> None:
+    def adopt(self, open_files: disk.OpenFiles, *, is_covered: bool) -> None:
         """Replace the files of the replay by those of the interrupted run.
 
         Args:
             is_covered: Whether that run has written all steps so far. Otherwise only a label proves that a file is the right version.
-            stays_stale: Whether the weights are still stale.
         """
-        history, self._room, self.has_adopted = self.history, MAX_BYTES, True
+        history, self.has_adopted = self.history, True
         labelled = history.journal.labels() if history.journal and history.last_step else {}
         for place, entry, version in self.changes():
             path = original(place)
@@ -235,11 +257,11 @@ class Replay(Overlay):
                 if is_valid and is_text:
                     self._adopt_rows(place, open_files)
             elif earlier := self._counterpart(path, labelled, is_covered=is_covered):
-                self._adopt_file(place, earlier, is_stub=stays_stale)
+                self._adopt_file(place, earlier)
             elif not (is_valid and is_covered and disk.is_file(path)):
                 continue
             elif not is_text or source_of(entry):
-                self._adopt_file(place, path, is_stub=stays_stale)
+                self._adopt_file(place, path)
             elif self.modes.get(version.inode) in REPLACING:
                 self.superseded.add(version)  # the script may read it, and must not find the rows of later steps
             else:
@@ -270,9 +292,9 @@ class Replay(Overlay):
             self._valid.add(version := disk.version_of(entry))
             self.stale.discard(version)
 
-    def _adopt_file(self, place: Path, source: Path, *, is_stub: bool) -> None:
+    def _adopt_file(self, place: Path, source: Path) -> None:
         with suppress(FileNotFoundError):  # the process that writes the results may have pruned it
-            self.show(place, source, is_copy=self._has_room(disk.size_of(source)), is_stub=is_stub)
+            self.show(place, source, is_copy=True)
             self._accept(self.entry(place))
             if source != place:
                 del self.copies[place]
