@@ -69,6 +69,30 @@ def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum
     return packed
 
 
+def unpack_tensors(data: bytes) -> tuple[dict[str, Tensor], Any]:
+    """Return copies of the tensors in the result of `pack`, and its metadata.
+
+    `safetensors.torch.load` refuses a header above 100 MB, which a script reaches if it keeps one tensor per step.
+
+    Raises:
+        ValueError, LookupError, TypeError, AttributeError, RuntimeError: If the bytes are damaged.
+    """
+    first = ALIGNMENT + int.from_bytes(data[:ALIGNMENT], "little")
+    entries, content = json.loads(data[ALIGNMENT:first]), memoryview(data)[first:]
+    metadata, dtypes = entries.pop("__metadata__"), {name: dtype for dtype, name in DTYPES.items()}
+    tensors, position = {}, 0
+    for name, entry in sorted(entries.items(), key=lambda item: item[1]["data_offsets"]):
+        (start, end), dtype = entry["data_offsets"], dtypes[entry["dtype"]]
+        if not position == start <= end <= len(content):
+            raise ValueError(f"{name} has invalid offsets")
+        values, position = bytearray(content[start:end]), end
+        flat = torch.frombuffer(values, dtype=dtype) if values else torch.empty(0, dtype=dtype, device="cpu")
+        tensors[name] = flat.reshape(entry["shape"])
+    if first + position != len(data):
+        raise ValueError("the size does not match the header")
+    return tensors, metadata
+
+
 def is_intact(path: Path, metadata: Mapping[str, str] | None) -> bool:
     """Return whether a file matches the checksum in its metadata. A file without a checksum passes. Raises OSError."""
     if metadata is None or "crc32" not in metadata:

@@ -22,7 +22,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load
 from torch import Tensor
 
-from grapevine.checkpoints.packing import DTYPES, is_intact, pack, read_metadata
+from grapevine.checkpoints.packing import DTYPES, is_intact, pack, read_metadata, unpack_tensors
 from grapevine.system.version import __version__
 
 #: The number of the file format, which each file contains. Increase it with a change after which earlier versions of Grapevine would read
@@ -103,9 +103,9 @@ def digest_tree(tree: Tree) -> bytes:
 def unpack_tree(data: bytes) -> Tree:
     """Return the value that these bytes encode. Raises BadSnapshot unless they come from `pack_tree`."""
     try:
-        metadata: Any = read_metadata(data)
-        return _with_tensors(json.loads(metadata["tree"]), load(data))
-    except (SafetensorError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        tensors, metadata = unpack_tensors(data)
+        return _with_tensors(json.loads(metadata["tree"]), tensors)
+    except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
         raise BadSnapshot("is truncated or damaged") from None
 
 
