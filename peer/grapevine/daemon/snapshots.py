@@ -39,6 +39,8 @@ log = logging.getLogger("grapevine.peer")
 
 #: The options that a snapshot contains. A peer compares them with its own when it loads the snapshot.
 SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
+#: The room for a script's variables and other models, whose size does not depend on the trained model. A site sends none.
+VARIABLE_BYTES: Final = 16 << 30
 
 
 class Snapshots:
@@ -59,6 +61,8 @@ class Snapshots:
     ) -> None:
         self.seconds_before = 0.0
         self.max_bytes = 16 * runner.master.params.nbytes + (64 << 20)
+        if parts.task is None and config.partition != "own":
+            self.max_bytes += VARIABLE_BYTES
         self.optimizer_state: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None
         self.has_common_optimizer = parts.trainer.local_optimizer is None
         self._config = config
