@@ -43,6 +43,7 @@ def copied(folder: Path, *named: str) -> set[str]:
 def test_the_copy_leaves_out_what_git_ignores(tmp_path: Path, is_repository: bool) -> None:
     write(tmp_path, "train.py", "a.log", "data/x", "env/pyvenv.cfg", "lib/b.py", "lib/__pycache__/b.pyc", "logs/b.log")
     write(tmp_path, ".ssh/id_ed25519")  # the script may be in the home folder
+    write(tmp_path, ".grapevine-replay-01-23/file")  # a killed replay leaves links to the whole file system
     write(tmp_path, ".gitignore", text="*.log\ndata/\n")
     (tmp_path / "lib/loop").symlink_to(tmp_path)
     if is_repository:

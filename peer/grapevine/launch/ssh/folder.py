@@ -19,7 +19,7 @@ from grapevine.system.exit_codes import ConfigError
 #: The limit for the files that the user has not named with `--copy`.
 MAX_MEGABYTES: Final = 200
 #: Names that are never copied, in addition to virtual environments. The last pattern matches the backups that results.py makes.
-NEVER: Final = re.compile(r"\.git|\.ssh|__pycache__|\.grapevine-\w+|.*\.~\d+~")
+NEVER: Final = re.compile(r"\.git|\.ssh|__pycache__|\.grapevine-.+|.*\.~\d+~")
 BUILT: Final = re.compile(r".*\.so|_*version_*\.py|.*_pb2(_grpc)?\.py")
 
 
