@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, chdir
 from pathlib import Path
 
@@ -19,7 +19,13 @@ from grapevine.system.mirror import original
 class Peer(ExitStack):
     """One start of a script. To leave the `with` block without `finish` is like a kill. A `run` of None has no journal."""
 
-    def __init__(self, run: str | None = "first", copy: PrivateCopy | None = None, parent: Peer | None = None) -> None:
+    def __init__(
+        self,
+        run: str | None = "first",
+        copy: PrivateCopy | None = None,
+        parent: Peer | None = None,
+        words: Sequence[str] = (),
+    ) -> None:
         super().__init__()
         self.steps, self.is_replaying, self.stale_reads = 0, False, list[str]()
         journals = original(Path(".journal").absolute())
@@ -28,7 +34,9 @@ class Peer(ExitStack):
         self.temporary: Path = parent.temporary if parent else Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.enter_context(chdir(os.curdir if copy is None else str(copy.cwd)))
         self.files = FileLayer(
-            Workplace(temporary=self.temporary, is_child=parent is not None, private=copy.folder if copy else None)
+            Workplace(
+                words, temporary=self.temporary, is_child=parent is not None, private=copy.folder if copy else None
+            )
         )
         self.files.position = lambda: ScriptPosition(self.steps, self.steps, self.is_replaying)
         self.files.on_stale_read = self.stale_reads.append

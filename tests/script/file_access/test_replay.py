@@ -8,15 +8,17 @@ import os
 import shutil
 import sqlite3
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+import torch
 
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.file_access import journal, replay, survey
+from grapevine.script.file_access import history, journal, replay, survey
 from grapevine.script.file_access.policy import paused
 from tests.script.file_access.peers import Peer, contents
 
@@ -73,6 +75,116 @@ def test_a_foreign_file_is_not_deleted(deleted_at: int, tmp_path: Path) -> None:
         resume(peer, save)
         peer.finish()
     assert contents(tmp_path) == {"out": None, "out/notes.txt": b"foreign"}
+
+
+@pytest.mark.parametrize("how", ["append", "truncate", "swap folders"])
+def test_a_foreign_file_survives_the_reuse_of_its_name(how: str, tmp_path: Path) -> None:
+    os.mkdir("out")
+    with Peer() as peer:
+        peer.train(id, 1, 4)
+    Path("out/file").write_text("foreign")
+    with Peer() as peer:
+        resume(peer, id)
+        if how == "append":
+            os.remove("out/file")
+            open("out/file", "a").close()
+        elif how == "truncate":
+            os.close(os.open("out/file", os.O_WRONLY | os.O_TRUNC))
+        else:
+            os.mkdir("new")
+            Path("new/file").touch()
+            shutil.rmtree("out")
+            os.rename("new", "out")
+        assert not Path("out/file").read_text()
+        peer.finish()
+    assert {*contents(tmp_path).values()} == {None, b"", b"foreign"}
+
+
+@pytest.mark.parametrize("name", [".out", "out/.best", "../.cache/project", "../hub/project", "../temporary"])
+def test_results_in_hidden_cache_and_temporary_folders_stay(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def save(step: int) -> None:
+        os.makedirs(out / str(step), exist_ok=True)
+        torch.save(peer.is_replaying, out / ("best.pt" if step == 1 else f"{step}/last.pt"))
+        if step > 1:
+            shutil.rmtree(out / str(step - 1))
+        with open(out / "log", "a") as file:
+            print(step, file=file)
+
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hub"))
+    os.mkdir("home")
+    os.chdir("home")
+    out = Path(name).resolve()
+    with Peer() as peer:
+        peer.train(save, 1, 4)
+    for last in (6, 8):
+        with Peer() as peer:
+            resume(peer, save, last)
+            peer.finish()
+        assert torch.load(out / "best.pt") is False
+    assert (out / "log").read_text().split() == [*"12345678"]
+    assert {each.name for each in out.rglob("*") if each.is_file()} == {"best.pt", "last.pt", "log"}
+
+
+def test_a_late_peer_withholds_a_model_in_a_new_temporary_folder(tmp_path: Path) -> None:
+    os.mkdir("home")
+    os.chdir("home")
+    with Peer() as peer:
+        peer.start_fast_forward()
+        peer.step()
+        os.mkdir(tmp_path / "out")
+        torch.save(0, tmp_path / "out/stale.pt")
+        peer.step(catches_up=True)
+        torch.save(0, tmp_path / "out/valid.pt")
+        peer.finish()
+    assert os.listdir(tmp_path / "out") == ["valid.pt"]
+
+
+def test_the_arguments_that_name_inputs_stay_unchanged(tmp_path: Path) -> None:
+    for name in ("base", "out"):
+        os.mkdir(name)
+        save_natively(f"{name}/model", "old")
+    words = ["train.py", f"--base={tmp_path}/base", f"{tmp_path}/out", f"{tmp_path}/new"]
+    with Peer(words=words) as peer:
+        peer.train(lambda _: save_natively("out/model", "new"), 1, 2)
+    with Peer(words=words) as peer:
+        assert [word for word in peer.files.words() if word in words] == words[:2]
+
+
+def test_an_older_binary_log_has_each_record_once() -> None:
+    def append(step: int) -> None:
+        with open("log.bin", "ab") as file:
+            file.write(bytes([step]))
+
+    append(0)
+    with Peer() as peer:
+        peer.train(append, 1, 4)
+    with Peer() as peer:
+        resume(peer, append)
+    assert Path("log.bin").read_bytes() == bytes(range(7))
+
+
+def test_a_status_file_does_not_fill_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "MAX_SAVES", 2)
+    with Peer() as peer:
+        peer.train(lambda step: Path("status").write_text(str(step)), 1, 20)
+    assert next(Path(".journal").rglob(journal.EVENTS)).read_text().count("status") < 10
+
+
+def test_the_earlier_version_of_a_database_keeps_its_write_ahead_log() -> None:
+    create = "PRAGMA journal_mode=WAL; CREATE TABLE scores AS SELECT {}"
+    with Peer() as peer:
+        killed = (
+            f"import os, sqlite3; kept = sqlite3.connect('log.db').executescript('{create.format(1)}'); os._exit(0)"
+        )
+        subprocess.run([sys.executable, "-c", killed], check=True)
+        peer.train(id, 1, 4)
+    with Peer() as peer, closing(sqlite3.connect("log.db")) as database:
+        database.executescript(create.format(2))
+        resume(peer, id)
+    with closing(sqlite3.connect(next(Path().rglob("log.db.~1~")))) as database:
+        assert database.execute("SELECT * FROM scores").fetchall() == [(1,)]
 
 
 def test_a_shared_log_keeps_the_rows_of_other_experiments() -> None:

@@ -37,6 +37,13 @@ class Conflicts:
         self._withheld.cover(path, None)
         print_warning(f"{self._history.name(path)} is not deleted, because it was changed outside this run")
 
+    def move_folder(self, path: Path) -> None:
+        """Rename a deleted folder that the script is about to replace, if it still has foreign files."""
+        if disk.is_folder(path) and any(map(self._history.is_foreign, disk.tree(path))):
+            path.rename(aside := disk.backup_name(path))
+            self._withheld.cover(aside, None)
+            print_warning(f"{self._history.name(aside)} has files that were changed outside this run")
+
     def restore(self) -> None:
         """Give the foreign files their names back."""
         history = self._history

@@ -7,6 +7,7 @@ import platform
 import re
 import stat
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -15,7 +16,7 @@ from grapevine.script.file_access import disk
 from grapevine.script.file_access.earlier_files import EarlierFiles
 from grapevine.script.file_access.functions import MAX_DATABASE_BYTES
 from grapevine.script.file_access.journal import FileJournal
-from grapevine.script.file_access.paths import CHECKPOINTS, Results, is_inside
+from grapevine.script.file_access.paths import CHECKPOINTS, MODELS, Results, is_inside
 from grapevine.script.file_access.policy import REPLACING, Write
 from grapevine.script.file_access.survey import Survey, named_paths, survey
 from grapevine.system.own_process import print_warning
@@ -24,6 +25,8 @@ from grapevine.system.own_process import print_warning
 CLOCK_SECONDS: Final = 2.0
 #: The journal records at most this many paths.
 MAX_PATHS: Final = 100_000
+#: It records this many versions of a file that is not a model. A script may rewrite a status file in each step.
+MAX_SAVES = 10_000
 #: A script may read or write all its samples at its start. After this many files, only those named like checkpoints are recorded.
 MAX_EARLY_PATHS: Final = 10_000
 #: What a script has created before its first step counts as a download from this size, in bytes.
@@ -54,6 +57,7 @@ class History:
         self._unsaved: set[Path] = set()  # what the interrupted run has withheld
         self._inputs: set[Path] = set()  # paths read before training, and their parent folders
         self._saving: set[Path] = set()
+        self._num_saves = Counter[Path]()
         self._folders: set[Path] = set()  # in which this process has written
 
     @property
@@ -124,6 +128,21 @@ class History:
         late = {each.parent for each in known if disk.modification_time(each) >= self.trained_at}
         return survey({*self._named, *self._folders, *late}, self.results, self.trained_at)
 
+    def inputs_among(self, words: Sequence[str]) -> set[str]:
+        """Return the arguments with an absolute path that had contents when the run began, and has not changed since."""
+        named = {word: path for word in words if os.path.isabs(word.rpartition("=")[2]) for path in named_paths([word])}
+        if not (named and self.journal and self.is_exact):
+            return set()
+        since, changed = self.journal.began_at, {self.results.home, *self.journal.written, *self.journal.created}
+        for folder, names in self.survey().items():
+            changed.update(folder / name for name, status in names.items() if status.st_mtime_ns >= since)
+        return {
+            word
+            for word, path in named.items()
+            if disk.modification_time(path) < since and (disk.is_file(path) or disk.names_in(path))
+            if not any(is_inside(each, path) for each in changed)
+        }
+
     def added_paths(self, found: Survey) -> set[Path]:
         """Return the paths that a restarted script must not see, because they did not exist when the run began.
 
@@ -132,7 +151,8 @@ class History:
         if (journal := self.journal) is None:
             return set()
         listed = {folder / name: each for folder, names in found.items() for name, each in names.items()}
-        new = {each for each in (*listed, *journal.created) if journal.is_new(each) and os.path.lexists(each)}
+        created = filter(self.results.is_near, journal.created)
+        new = {each for each in (*listed, *created) if journal.is_new(each) and os.path.lexists(each)}
         contents = {each: [each] for each in new if new.isdisjoint(each.parents)}
         for path in listed:
             for top in contents.keys() & path.parents:
@@ -189,13 +209,14 @@ class History:
             journal.add("found", path, disk.size_of(path))
         if how and (path in journal.saved or path not in journal.written):
             journal.add("saving", path)
-        if how in REPLACING:
+        if how in REPLACING and (self._num_saves[path] < MAX_SAVES or path.name.endswith(MODELS)):
             self._saving.add(path)
         else:
             self._saving.discard(path)
 
     def see_saved(self, path: Path, at: int) -> None:
         if self.journal and self.is_recording and at:
+            self._num_saves[path] += 1
             self.journal.add("saved", path, self.labels.label_of(path), at)
 
     def reach(self, step: int, *, is_writer: bool) -> None:

@@ -24,7 +24,7 @@ from grapevine.script.file_access import disk, overlay
 from grapevine.script.file_access.conflicts import Conflicts
 from grapevine.script.file_access.functions import translated
 from grapevine.script.file_access.history import History
-from grapevine.script.file_access.paths import CHECKPOINTS, Results, absolute_path, is_path
+from grapevine.script.file_access.paths import CHECKPOINTS, MODELS, Results, absolute_path, is_hidden, is_path, place_of
 from grapevine.script.file_access.policy import REPLACING, Call, Delete, FilePolicy, Read, Write, paused
 from grapevine.script.file_access.publishing import Publication
 from grapevine.script.file_access.redirection import Redirection
@@ -154,12 +154,13 @@ class FileLayer(FilePolicy):
             history.journal = self._run.new_journal(history, self._workplace.words)
 
     def words(self) -> list[str]:
-        """Return the script and its arguments. In a replay, their absolute paths lead into the overlay."""
+        """Return the script and its arguments. In a replay, the absolute paths of possible outputs lead into the overlay."""
         words, replay = [*self._workplace.words], self._replay
         if replay is None or not overlay.CAN_LINK:
             return words
         with paused():
-            return [*map(replay.argument, words)]
+            inputs = self._history.inputs_among(words[1:])  # the script may store their paths, as for a base model
+            return [word if word in inputs else replay.argument(word) for word in words]
 
     def lend(self) -> None:
         """Let a child process that borrows the connection continue the replay."""
@@ -350,11 +351,26 @@ class FileLayer(FilePolicy):
         """Record a change before it happens, and keep a foreign file that it would destroy."""
         if self._replay is not None or place not in self._history.results or os.getpid() != self._pid:
             return
-        if how in REPLACING and self._conflicts and self._history.is_foreign(place):
-            self._conflicts.set_aside(place)
+        if how and self._conflicts and self._history.is_foreign(place):
+            may_truncate = how == "descriptor" and disk.size_of(place)
+            if how in REPLACING or may_truncate or place in self._withheld.shadows(place):
+                self._conflicts.set_aside(place)
         if self._buffers and how == "binary":
             self._suspects.add(place)
         self._history.before_change(original(place), how, exists=os.path.lexists(place))
+
+    def _claim(self, path: Path, how: Write) -> None:
+        """Treat a model as a result wherever the training saves it, and any other output in a hidden folder that is not a cache."""
+        results, is_saved = self._history.results, how in REPLACING and self._history.has_trained
+        if not (is_saved or how == "append") or path in results:
+            return
+        is_cache = any(is_hidden(name) and "cache" in name for name in path.parts)
+        is_output = not is_cache and results.is_near(path) and (how == "append" or path.parent not in results)
+        if is_output or (is_saved and (how == "model" or path.name.endswith(MODELS))):
+            for each in (path, place_of(path)):
+                results.claim(each)
+                if (replay := self._replay) is not None and each in results:
+                    replay.reveal(each)
 
     def _see_model(self, place: Path) -> None:
         self._models.pop(place, None)
@@ -386,6 +402,7 @@ class FileLayer(FilePolicy):
         return found
 
     def write(self, path: Any, how: Write) -> Any:
+        self._claim(absolute_path(path), how)
         if how != "model" and not self._history.results.is_near(absolute_path(path)):
             return self._policy().write(path, how)
         if how in ("model", "binary") and threading.get_ident() == self._thread and os.getpid() == self._pid:
@@ -432,7 +449,11 @@ class FileLayer(FilePolicy):
     def move(self, call: Call, source: Any, target: Any) -> None:
         history = self._history
         with self._for_change() as policy:
+            if absolute_path(source) in self._models or os.fsdecode(target).endswith(".ckpt"):
+                self._claim(absolute_path(target), "model")
             start, end = policy.place(source), policy.place(target)
+            if self._replay is None and self._conflicts and end in self._withheld.shadows(end):
+                self._conflicts.move_folder(end)
             if end.name.endswith(CHECKPOINTS):  # Lightning first writes a temporary file
                 self._see_model(end)
             stored = Path(os.fsdecode(policy.read(source, "link")))

@@ -93,6 +93,14 @@ class Overlay(FilePolicy):
                 if not disk.is_folder(entry):
                     return
 
+    def reveal(self, path: Path) -> None:
+        """Add the folders on the way to a path that the script has created outside the mirror."""
+        for place in reversed(self.outside(path).parents):
+            entry, is_known = self.entry(place), place in self.hidden or place in self.shown
+            if not (is_known or os.path.lexists(entry)) and disk.is_folder(entry.parent) and place.is_dir():
+                self.shown[place] = None
+                _refer(entry, place, is_stub=False)
+
     def _fill(self, entry: Path, place: Path, source: Path) -> None:
         entry.mkdir(parents=True)
         try:

@@ -25,6 +25,9 @@ CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 MODELS: Final = (*CHECKPOINTS, ".pt2", ".onnx", ".ts", ".jit", ".torchscript")
 #: What Grapevine writes into the folder of `--checkpoint`. The script may write there too.
 OWN_NAMES: Final = re.compile(r"script-.*|peer-\d+|phase-\d+|.*\.ckptlog")
+#: Each entry of these folders belongs to another program.
+COMMON_NAMES: Final = (".cache", ".local", "share", "shm")
+MAX_CLAIMED: Final = 10_000
 
 
 class Results:
@@ -41,11 +44,29 @@ class Results:
         self._caches = [each for each in map(original, caches) if not self.home.is_relative_to(each)]
         self._prefixes = tuple(os.path.join(each, "") for each in self._caches)
         self._checkpoints = None if checkpoints is None else self.home / checkpoints
+        self._claimed: set[Path] = set()
 
     def __contains__(self, path: Path) -> bool:
         path = original(path)
         names = path.parts[len(self.home.parts) :] if is_inside(path, self.home) else path.parts
-        return not any(map(is_hidden, names)) and self.is_near(path)
+        return (not any(map(is_hidden, names)) and self.is_near(path)) or self._is_claimed(path)
+
+    def claim(self, path: Path) -> None:
+        """Add a file in a hidden, cache or temporary folder, with the script's own folder around it, such as `~/.cache/project`."""
+        if (path := original(path)) in self or (path.exists() and not path.is_file()):
+            return
+        common = {self.home, *SYSTEM_FOLDERS, *self._caches}
+        common.update(*(each.parents for each in common))
+        folders = (each for each in reversed(path.parents) if each not in common and each.name not in COMMON_NAMES)
+        top = next((each for each in folders if each not in self), path)
+        is_scratch = top.parent == TEMPORARY and top.name.startswith(tempfile.gettempprefix())
+        is_own = "grapevine-" in top.name or top.parent == self._checkpoints
+        if not (is_scratch or is_own) and len(self._claimed) < MAX_CLAIMED:
+            self._claimed.add(top)
+            self._prefixes = tuple(each for each in self._prefixes if not str(top).startswith(each))
+
+    def _is_claimed(self, path: Path) -> bool:
+        return bool(self._claimed) and not self._claimed.isdisjoint((path, *path.parents))
 
     def is_cached(self, path: Any) -> bool:
         """Quickly recognize most paths of caches and installed packages, which imports use by the thousands."""
@@ -54,7 +75,9 @@ class Results:
     def is_near(self, path: Path) -> bool:
         """Return whether an absolute path is a result, or a hidden file among results."""
         path = original(path)
-        if self.is_cached(f"{path}{os.sep}"):
+        if self._is_claimed(path):
+            return True
+        if any(is_inside(path, each) for each in self._caches):
             return False
         if path.parent == self._checkpoints and OWN_NAMES.fullmatch(path.name):
             return False

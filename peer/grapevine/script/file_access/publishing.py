@@ -52,6 +52,9 @@ class Publication:
         for place in self._withheld.files():
             self._withheld.uncover(place)
         created = self._make_folders()
+        for place, entry, _ in changes:  # before their write-ahead logs are replaced
+            if logs.is_database(entry):
+                self._keep_replaced(place, entry)
         for place, entry, version in changes:
             if version in replay.superseded and os.path.lexists(place):
                 continue
@@ -126,7 +129,7 @@ class Publication:
             self._append(place, entry)
         else:
             self._keep_if_foreign(place)
-            if is_log and self._conflicts and not replay.is_later and self._history.is_earlier(path):
+            if is_log and not logs.is_database(entry):
                 self._keep_replaced(place, entry)
             if path in self._history.results:
                 self._history.before_change(path, "append" if is_log else "binary", exists=os.path.lexists(place))
@@ -146,6 +149,7 @@ class Publication:
         for suffix in logs.SQLITE_SUFFIXES if is_log else ():  # SQLite would apply them to the new database
             old, new = Path(f"{place}{suffix}"), Path(f"{entry}{suffix}")
             if not os.path.lexists(new):
+                self._keep_if_foreign(old)
                 old.unlink(missing_ok=True)
         disk.put(entry, place, may_link=os.name != "nt")
 
@@ -173,11 +177,15 @@ class Publication:
         """Keep a database or a log of the interrupted run, if its rows could not be carried over."""
         if not disk.is_file(place) or place.name.endswith(logs.SQLITE_SUFFIXES) or not self._journal:
             return
+        parts = [suffix for suffix in ("", *logs.SQLITE_SUFFIXES) if self._history.is_earlier(Path(f"{place}{suffix}"))]
+        if not (parts and self._conflicts) or self._replay.is_later:
+            return
         if disk.is_binary(place) or place.read_bytes().count(b"\n") > entry.read_bytes().count(b"\n"):
             is_lasting = self._journal.folder.parent.name == JOURNALS  # without --checkpoint, it is deleted at the end
             kept = disk.backup_name(self._journal.place_for_replaced(place) if is_lasting else place)
             name = self._history.name
-            disk.put(place, kept, may_link=True)
+            for suffix in {"", *parts}:
+                disk.put(Path(f"{place}{suffix}"), Path(f"{kept}{suffix}"), may_link=True)
             print_notice(f"the script has written {name(place)} again; its earlier version is in {name(kept)}")
 
     def _drop_known_events(self, folder: Path, entry: Path) -> None:

@@ -254,7 +254,7 @@ class Replay(Overlay):
             if entry.is_symlink() and not source_of(entry):
                 self._accept(entry, is_valid and is_covered)
             elif self.is_log(place, version, open_files):
-                if is_valid and is_text:
+                if is_valid and (is_text or (place in self.copies and self.modes.get(version.inode) == "append")):
                     self._adopt_rows(place, open_files)
             elif earlier := self._counterpart(path, labelled, is_covered=is_covered):
                 self._adopt_file(place, earlier)
@@ -309,7 +309,7 @@ class Replay(Overlay):
             replayed = earlier if start is None else old[: min(start, copy.size)] + old[copy.size :]
             replayed = old if may_be_whole and len(old) == copy.size else replayed
         self.rewound.add(place)
-        new = logs.with_earlier_rows(replayed, earlier)
+        new = replayed if disk.is_binary(entry) else logs.with_earlier_rows(replayed, earlier)
         if may_be_whole and replayed.count(b"\n") == earlier.count(b"\n"):
             new = earlier
         logs.rewrite(entry, old, new, open_files.of(entry))
