@@ -129,7 +129,7 @@ GROUPS: Final = (
         Targets("os", "open stat lstat access chmod utime listxattr truncate"),
         Targets(
             "os",
-            "link readlink symlink chdir mkdir rmdir rename replace remove unlink",
+            "link readlink symlink chdir getcwd mkdir rmdir rename replace remove unlink",
         ),
     ),
     Group(

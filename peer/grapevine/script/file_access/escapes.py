@@ -6,6 +6,7 @@ another program, so it is not undone. The earlier version is kept, and a warning
 
 from __future__ import annotations
 
+import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -17,6 +18,22 @@ from grapevine.system.own_process import print_warning
 
 #: Earlier versions are kept up to this total size.
 MAX_BYTES: Final = 256 << 20
+#: A file with this text has the output of the command, as `nohup.out` does.
+NOTICE: Final = b"grapevine: "
+
+
+def has_other_writers(history: History, found: Survey) -> bool:
+    """Return whether native code or a child process may have written files of the interrupted run."""
+    if not history.is_exact:
+        return True
+    files = (top / name for top, names in found.items() for name in names if stat.S_ISREG(names[name].st_mode))
+    return any(
+        not history.is_written(path)
+        and history.is_earlier(path)
+        and not path.name.endswith(logs.SQLITE_SUFFIXES)
+        and NOTICE not in disk.head_of(path, 1 << 16)
+        for path in files
+    )
 
 
 class Escapes:

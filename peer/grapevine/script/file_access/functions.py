@@ -137,6 +137,10 @@ def _enter(policy: FilePolicy, old: Method, path: Any, /) -> None:
         old(path)
 
 
+def _working_folder(policy: FilePolicy, old: Method, /) -> str:
+    return policy.name_folder(old())
+
+
 def _is_name(value: Any) -> bool:
     return is_path(value) and bool(os.fspath(value))
 
@@ -176,6 +180,7 @@ TRANSLATIONS: Final = (
     Translation(os, "link", _hard_link, "src dst"),
     Translation(os, "mkdir", _make_folder),
     Translation(os, "chdir", _enter),
+    Translation(os, "getcwd", _working_folder, ""),
     Translation(tempfile, "mkdtemp", _make_temporary_folder, ""),
 )
 

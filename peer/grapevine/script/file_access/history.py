@@ -16,6 +16,7 @@ from grapevine.script.file_access import disk
 from grapevine.script.file_access.earlier_files import EarlierFiles
 from grapevine.script.file_access.functions import MAX_DATABASE_BYTES
 from grapevine.script.file_access.journal import FileJournal
+from grapevine.script.file_access.log_labels import LogLabels
 from grapevine.script.file_access.paths import CHECKPOINTS, MODELS, Results, is_inside
 from grapevine.script.file_access.policy import REPLACING, Write
 from grapevine.script.file_access.survey import Survey, named_paths, survey
@@ -44,6 +45,7 @@ class History:
         journal: The run's journal, if a peer can restart.
         is_recording: Whether this process adds to the journal.
         labels: Matches files whose names differ after a restart.
+        logs: The same for logs.
         began_at: When the run began, in seconds, also across restarts.
     """
 
@@ -52,6 +54,7 @@ class History:
         self.journal: FileJournal | None = None
         self.is_recording = self.has_trained = False
         self.labels = EarlierFiles(calls, results.home)
+        self.logs = LogLabels()
         self.began_at = self._started_at = time.time()
         self._is_resumed = False
         self._unsaved: set[Path] = set()  # what the interrupted run has withheld
@@ -117,6 +120,10 @@ class History:
     def is_written(self, path: Path) -> bool:
         """Return whether the patched functions have written a file in this run."""
         return bool(self.labels.label_of(path) or (self.journal and path in self.journal.written))
+
+    def earlier_log(self, path: Path) -> Path:
+        """Return where the interrupted run has left the rows of a log."""
+        return (self.journal and self.journal.logs.path_of(self.logs.labels.get(path, ""))) or path
 
     @property
     def trained_at(self) -> float:
@@ -213,6 +220,11 @@ class History:
             self._saving.add(path)
         else:
             self._saving.discard(path)
+
+    def see_log(self, path: Path, label: str, *, is_published: bool) -> None:
+        self.logs.put(path, label)
+        if is_published and self.journal and self.is_recording:
+            self.journal.add("log", path, label)
 
     def see_saved(self, path: Path, at: int) -> None:
         if self.journal and self.is_recording and at:

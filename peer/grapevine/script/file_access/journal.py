@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from grapevine.script.file_access import disk
+from grapevine.script.file_access.log_labels import LogLabels
 from grapevine.script.file_access.paths import is_inside
 from grapevine.script.file_access.survey import Survey
 from grapevine.system.mirror import in_mirror
@@ -25,8 +26,8 @@ from grapevine.system.own_process import print_warning
 
 #: "created": the path did not exist when the run began. "found": it existed, with this size. "backed up": its first version is kept.
 #: "saving", "saved": the script begins or has finished it. "outdated": a replay has withheld a newer version. "incomplete": a replay
-#: has created this folder, but withheld its files. "training": the first step begins.
-Event = Literal["created", "found", "backed up", "saving", "saved", "outdated", "incomplete", "training"]
+#: has created this folder, but withheld its files. "training": the first step begins. "log": a log has this path now.
+Event = Literal["created", "found", "backed up", "saving", "saved", "outdated", "incomplete", "training", "log"]
 EVENTS: Final = "events.jsonl"
 START: Final = "start.json"
 BEAT_SECONDS: Final = 0.25
@@ -46,6 +47,7 @@ class FileJournal:
         written: The files that the patched functions have written.
         saved: The label (earlier_files.py) and the time of each finished file.
         outdated: The time of each file of which a newer version was withheld.
+        logs: Where the logs are that the run has created.
         last_step: The last step that has written to the user's folder.
         began_at: When the run began, or 0 if that is unknown.
         trained_at: When its first step began.
@@ -60,6 +62,7 @@ class FileJournal:
         self.written: set[Path] = set()
         self.saved: dict[Path, tuple[str, int]] = {}
         self.outdated: dict[Path, int] = {}
+        self.logs = LogLabels()
         self.last_step = self.began_at = self.trained_at = 0
         self._times: set[int] = set()  # of the finished files, which keep them when they are moved
         self._sizes: dict[Path, int] = {}
@@ -223,6 +226,8 @@ class FileJournal:
                 self.saved[path] = detail if isinstance(detail, str) else "", at
             case "outdated":
                 self.outdated[path] = at
+            case "log":
+                self.logs.put(path, str(detail))
             case "training":
                 self.trained_at = self.trained_at or at
 

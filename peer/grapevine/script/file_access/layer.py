@@ -23,7 +23,7 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.file_access import disk, overlay
 from grapevine.script.file_access.conflicts import Conflicts
 from grapevine.script.file_access.functions import translated
-from grapevine.script.file_access.history import History
+from grapevine.script.file_access.history import MAX_EARLY_PATHS, History
 from grapevine.script.file_access.paths import CHECKPOINTS, MODELS, Results, absolute_path, is_hidden, is_path, place_of
 from grapevine.script.file_access.policy import REPLACING, Call, Delete, FilePolicy, Read, Write, paused
 from grapevine.script.file_access.publishing import Publication
@@ -154,9 +154,9 @@ class FileLayer(FilePolicy):
             history.journal = self._run.new_journal(history, self._workplace.words)
 
     def words(self) -> list[str]:
-        """Return the script and its arguments. In a replay, the absolute paths of possible outputs lead into the overlay."""
+        """Return the script and its arguments. In a replay, the absolute paths of possible outputs may lead into the overlay."""
         words, replay = [*self._workplace.words], self._replay
-        if replay is None or not overlay.CAN_LINK:
+        if replay is None or replay.has_real_paths or not overlay.CAN_LINK:
             return words
         with paused():
             inputs = self._history.inputs_among(words[1:])  # the script may store their paths, as for a base model
@@ -261,7 +261,7 @@ class FileLayer(FilePolicy):
         self._flushed()
         replay = Replay(self._scratch.new_root(), self._history, is_later=self._scratch.has_retired)
         replay.prepare(self._withheld.shadows(), rewinds=rewinds)
-        replay.enter(_change_folder, Path.cwd())
+        replay.enter(os.chdir if replay.has_real_paths else _change_folder, Path.cwd())
         self._replay = replay
 
     def _leave_replay(self) -> None:
@@ -307,6 +307,8 @@ class FileLayer(FilePolicy):
             history.journal = self._run.empty_journal(history, self._workplace.words)
         publication = Publication(replay, self._withheld, self._conflicts, self._flushed())
         publication.run()
+        for path, label in [*history.logs.labels.items()]:
+            history.see_log(path, label, is_published=True)
         history.reach(self._now.steps, is_writer=False)
         self._incomplete |= publication.incomplete
         self._left_over |= replay.hidden
@@ -372,6 +374,14 @@ class FileLayer(FilePolicy):
                 if (replay := self._replay) is not None and each in results:
                     replay.reveal(each)
 
+    def _label_new_log(self, policy: FilePolicy, place: Path) -> None:
+        history = self._history
+        if self._redirection or os.getpid() != self._pid or len(history.logs.labels) >= MAX_EARLY_PATHS:
+            return
+        if place not in history.logs.labels and not os.path.lexists(policy.read(place, "link")):
+            label = history.logs.new_label(history.name(place), self._now.calls)
+            history.see_log(place, label, is_published=self._replay is None)
+
     def _see_model(self, place: Path) -> None:
         self._models.pop(place, None)
         self._models[place] = None
@@ -414,6 +424,8 @@ class FileLayer(FilePolicy):
                     self._see_model(place)
                 if how in REPLACING and self._history.has_trained and place in self._history.results:
                     self._history.labels.see_write(original(place), is_text=how == "text")
+                if how == "append" or (how == "text" and not self._history.has_trained):
+                    self._label_new_log(policy, place)
                 self._record(place, how)
             return policy.write(path, how)
 
@@ -465,6 +477,8 @@ class FileLayer(FilePolicy):
                     if history.has_trained and not is_folder and end in history.results:
                         history.labels.see_move(original(start / name), original(end / name))
             policy.move(call, source, target)
+            if label := history.logs.labels.get(start):
+                history.see_log(end, label, is_published=self._replay is None)
 
     def delete(self, call: Call, path: Any, how: Delete) -> None:
         with self._for_change() as policy:
@@ -497,6 +511,10 @@ class FileLayer(FilePolicy):
 
     def enter(self, call: Call, path: Any) -> None:
         self._policy().enter(call, path)
+
+    def name_folder(self, path: str) -> str:
+        replay = self._replay
+        return str(replay.outside(Path(path))) if replay is not None and replay.has_real_paths else path
 
     def entries(self, path: Any) -> dict[str, Path] | None:
         return self._policy().entries(path)

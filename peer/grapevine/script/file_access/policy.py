@@ -86,6 +86,10 @@ class FilePolicy:
         """Change the working folder."""
         call(path)
 
+    def name_folder(self, path: str) -> str:
+        """Return the path by which the script knows its working folder."""
+        return path
+
     def entries(self, path: Any) -> dict[str, Path] | None:
         """Return the names in a folder and where each is stored, or None to list the path of `read`."""
         return None

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from grapevine.script.file_access import disk, logs, overlay
-from grapevine.script.file_access.escapes import Escapes
+from grapevine.script.file_access.escapes import Escapes, has_other_writers
 from grapevine.script.file_access.history import History
 from grapevine.script.file_access.overlay import Overlay, source_of
 from grapevine.script.file_access.paths import MODELS, absolute_path
@@ -37,6 +37,8 @@ class Replay(Overlay):
 
     Attributes:
         is_later: Whether this process has caught up before, so that there is nothing to adopt.
+        has_real_paths: Whether the script gets the user's absolute paths, which it may store or compare later. Paths into the overlay are
+            needed only to isolate native code and child processes.
         stale: The versions of the files that were written with stale weights.
         superseded: Those among them of which the user's folder has a valid version.
         known_rows: How many rows of each text file the interrupted run has certainly written.
@@ -47,6 +49,7 @@ class Replay(Overlay):
     def __init__(self, root: Path, history: History, *, is_later: bool) -> None:
         super().__init__(root, history.results)
         self.history, self.is_later, self.has_adopted = history, is_later, False
+        self.has_real_paths = False
         self.stale: set[disk.Version | None] = set()
         self.superseded: set[disk.Version | None] = set()
         self.known_rows: dict[Path, int] = {}
@@ -98,6 +101,8 @@ class Replay(Overlay):
                 self.stale.add(disk.version_of(self.entry(place)))
         self._protect(found)
         if self._base is None:
+            is_covered = rewinds and history.results.is_near(history.results.home)
+            self.has_real_paths = is_covered and not has_other_writers(history, found)
             self._escapes = Escapes(history, found, self.root.with_name("earlier"))
 
     def _places(self, path: Path) -> list[Path]:
@@ -174,7 +179,9 @@ class Replay(Overlay):
         is_missing = not os.path.lexists(self.read(source, "link"))
         if is_missing and self._base is not None and start == original(start):
             return  # the process that writes the results moves it
-        if is_missing and disk.modification_time(start) >= self.began_at:
+        # `mkstemp` leaves an empty file in the overlay.
+        is_placeholder = self.has_real_paths and disk.is_file(start) and not disk.size_of(self.stored(start))
+        if (is_missing or is_placeholder) and disk.modification_time(start) >= self.began_at:
             shutil.move(start, self.write(source, "binary"))  # native code has written it, by its absolute path
         super().move(call, source, target)
         is_prepared = (
@@ -254,6 +261,7 @@ class Replay(Overlay):
             if entry.is_symlink() and not source_of(entry):
                 self._accept(entry, is_valid and is_covered)
             elif self.is_log(place, version, open_files):
+                is_valid = history.is_valid(history.earlier_log(path))
                 if is_valid and (is_text or (place in self.copies and self.modes.get(version.inode) == "append")):
                     self._adopt_rows(place, open_files)
             elif earlier := self._counterpart(path, labelled, is_covered=is_covered):
@@ -301,7 +309,7 @@ class Replay(Overlay):
 
     def _adopt_rows(self, place: Path, open_files: disk.OpenFiles, *, may_be_whole: bool = False) -> None:
         entry, path, journal = self.entry(place), original(place), self.history.journal
-        old, earlier = entry.read_bytes(), path.read_bytes()
+        old, earlier = entry.read_bytes(), self.history.earlier_log(path).read_bytes()
         replayed, copy = old, self.copies.get(place)
         if copy is not None and place not in self.rewound and old[: copy.size] == earlier[: copy.size]:
             # The replay has appended to the rows of the interrupted run.
