@@ -98,7 +98,8 @@ def main() -> None:
         if score < best:
             best, num_bad, best_weights, best_predictions = score, 0, copy.deepcopy(model.state_dict()), predictions
             torch.save(best_weights, out / "best.pt")
-            torch.jit.script(model).save(str(out / "best.jit"))  # type: ignore[no-untyped-call]
+            if hasattr(torch.jit, "script"):
+                torch.jit.script(model).save(str(out / "best.jit"))  # type: ignore[no-untyped-call]
         elif (num_bad := num_bad + 1) == PATIENCE:
             break
 

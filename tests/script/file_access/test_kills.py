@@ -18,7 +18,12 @@ from grapevine.checkpoints.script_checkpoints import files_in
 from tests.script.file_access import writers
 from tests.script.machines import Start, machines
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.filterwarnings("ignore:.*torch.jit")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.processes,
+    pytest.mark.filterwarnings("ignore:.*torch.jit"),
+    pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"),
+]
 
 ENGINES: Final = {
     "default": "--local 1",
