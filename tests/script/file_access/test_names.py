@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.script.file_access.paths import Results
 from tests.script.file_access.peers import Peer, contents
 
 
@@ -59,3 +60,9 @@ def test_a_rotated_log_keeps_its_rows(has_time_stamp: bool) -> None:
             (folder := Path(f"run-{last * has_time_stamp}")).mkdir()
             train(peer, checkpoint, last, save)
     assert "".join((folder / name).read_text() for name in ("log.2", "log.1", "log")).split() == [*"12345678"]
+
+
+def test_the_saved_gossip_command_is_no_result_of_the_script(tmp_path: Path) -> None:
+    results = Results("saved")
+    assert tmp_path / "saved/command-052c0ebc.json" not in results
+    assert tmp_path / "saved/command-line.json" in results
