@@ -57,3 +57,10 @@ def test_a_start_and_its_deadline_move_but_later_sums_do_not() -> None:
     clock.earlier_seconds = 9.0
     assert (111.0 - start, deadline > 111.0, deadline - start, next_validation) == (2, True, 10, 115)
     assert type(pickle.loads(pickle.dumps(start))) is float
+
+
+@pytest.mark.scripts
+def test_a_start_can_be_saved_as_yaml() -> None:
+    yaml = pytest.importorskip("yaml")
+    start = JobStart(100.0, Mock(earlier_seconds=9.0))
+    assert yaml.safe_dump([start]) == yaml.dump([start]) == "- 109.0\n"

@@ -5,6 +5,7 @@ A script with a time limit stops itself, and its next job replays the steps of t
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -35,6 +36,9 @@ class JobStart(float):
     def __new__(cls, seconds: float, clock: JobClock) -> JobStart:
         new = super().__new__(cls, seconds)
         new.clock = clock
+        if hasattr(yaml := sys.modules.get("yaml"), "SafeDumper"):  # unlike json, PyYAML refuses subclasses
+            for dumper in (vars(yaml)["Dumper"], vars(yaml)["SafeDumper"]):
+                dumper.add_representer(cls, lambda writer, value: writer.represent_float(float(value)))
         return new
 
     def __float__(self) -> float:
