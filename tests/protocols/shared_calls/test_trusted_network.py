@@ -70,7 +70,8 @@ def test_a_pause_a_kill_and_a_restart_leave_the_result(machine: Start, open_end:
         steady.wait_for_more("^group of 3", 3)
         num_failures = steady.output.count(FAILED)
         (open_end.folder / f"fault-{peer.pid}").symlink_to(str(number))
-        steady.wait_for(FAILED, count=num_failures + 1)
+        if peer is not leader:  # which may die before the others have its approval to begin the collective
+            steady.wait_for(FAILED, count=num_failures + 1)
         steady.wait_for_more("^group of 2", 3)
 
     cause_fault(paused, signal.SIGSTOP)
