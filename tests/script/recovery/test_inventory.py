@@ -305,3 +305,10 @@ def test_a_walk_inside_a_trace_function_leaves_the_variables_bound() -> None:
         assert traced(3) == 3
     finally:
         sys.settrace(before)
+
+
+@pytest.mark.parametrize("collected", ["[out + k for k in used]", "{k: out + k for k in used}"])
+def test_values_for_the_placeholder_gradients_of_unused_parameters_are_removed(collected: str) -> None:
+    script = "", f"used = (1, 2) if out.any() else (0, 1, 2); norms = {collected}", "str(norms)"
+    expected, saved = execute(*script)
+    assert execute(*script, saved) == expected

@@ -221,11 +221,13 @@ class Inventory:
         self, references: Sequence[Reference], variables: Sequence[Variable], unchanged: Container[int]
     ) -> list[Reference]:
         """Return the containers that the training has filled, if a replay may fill them differently."""
-        if self.shard is None:
-            return []
         changed = [
             each.reference for each in variables if each.tensor is not None and memory_of(each.tensor) not in unchanged
         ]
+        if self.shard is None:  # a replay also gives unused parameters a gradient, which the script may collect
+            parents = {id(each.parent.value) for each in changed if each.parent and each.is_users}
+            filled = (each for each in references if id(each.value) in parents and each.is_a(list, deque, dict))
+            return [each for each in filled if all(issubclass(type(one), Tensor) for one in elements_of(each.value))]
         owners = {
             id(owner.value)
             for each in changed
@@ -334,12 +336,14 @@ class Inventory:
         has_same_shard = position is None or (is_exact and position == other)
         # With several optimizers, the step may continue with a backward pass through this peer's own activations.
         replaces_batch = position is None or (has_same_shard and len(trained.optimizers) == 1)
+        entries = json.loads(state["variables"])
+        surplus = {id(each.parent.value) for each in written if each.parent and each.path not in entries}
         if is_exact and state["containers"]:
             for path, each in follow(state["containers"]).items():
                 may_refill = (has_same_shard or id(each.value) in lasting) and not (
                     self.accepts_changes and each.is_a(dict)
                 )
-                if path in state["containers"] and may_refill:
+                if path in state["containers"] and may_refill and (position is not None or id(each.value) in surplus):
                     refill(each.value, state["containers"][path], state["tensors"], trained.accelerator())
             references, _ = self._walk({*state["data"]})
 
@@ -353,7 +357,6 @@ class Inventory:
         copies = copies_of_weights(references, trained.groups()) if state["is_final"] or join_scope() else []
         if state["is_final"] and position is None:
             references = [each for copy in copies for each in copy]
-        entries = json.loads(state["variables"])
         _borrow(_untouched(copies), entries, state["tensors"])
         named = [each for path, each in follow(entries).items() if path in entries]
         variables = self._variables([*named, *references], trained, self._start.unchanged())
