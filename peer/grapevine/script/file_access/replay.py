@@ -60,19 +60,19 @@ class Replay(Overlay):
         self._room = MAX_BYTES
         self._escapes: Escapes | None = None
         here = Path.cwd()
-        self._base = None if here == original(here) else here.parents[len(original(here).parts) - 2]
+        self._outer = None if here == original(here) else here.parents[len(original(here).parts) - 2]
 
     def to_json(self) -> str:
         """Describe a replay before its first step, for a child process that continues it."""
         versions = [[*each.items()] for each in (self.shown, self.copies)]
         places = [[*each] for each in (self.hidden, self.removed, self.rewound, self.made)]
-        return json.dumps([self.root, self._base, self.began_at, [*self.modes.items()], versions, places], default=str)
+        return json.dumps([self.root, self._outer, self.began_at, [*self.modes.items()], versions, places], default=str)
 
     @classmethod
     def from_json(cls, text: str, history: History) -> Replay:
         root, base, began_at, modes, versions, places = json.loads(text)
         replay = cls(Path(root), history, is_later=False)
-        replay._base, replay.began_at, replay.modes = base and Path(base), began_at, dict(modes)
+        replay._outer, replay.began_at, replay.modes = base and Path(base), began_at, dict(modes)
         replay.shown, replay.copies = (
             {Path(name): version and disk.Version(*version) for name, version in each} for each in versions
         )
@@ -84,7 +84,7 @@ class Replay(Overlay):
     def prepare(self, shadows: Mapping[Path, Path | None], *, rewinds: bool) -> None:
         """Fill the overlay. `shadows` is what the script sees of an earlier replay."""
         history = self.history
-        if rewinds and history.journal and self._base is None:
+        if rewinds and history.journal and self._outer is None:
             history.journal.remove_empty_folders()
         found = history.survey()
         added = history.added_paths(found) if rewinds else set()
@@ -100,14 +100,14 @@ class Replay(Overlay):
                 disk.put(stored, self.entry(place), may_link=True)
                 self.stale.add(disk.version_of(self.entry(place)))
         self._protect(found)
-        if self._base is None:
+        if self._outer is None:
             is_covered = rewinds and history.results.is_near(history.results.home)
             self.has_real_paths = is_covered and not has_other_writers(history, found)
             self._escapes = Escapes(history, found, self.root.with_name("earlier"))
 
     def _places(self, path: Path) -> list[Path]:
         """Return the places of one of the user's paths. A process that is not the writer also has it in the launcher's private copy."""
-        return [path] if self._base is None else [in_mirror(self._base, path), path]
+        return [path] if self._outer is None else [in_mirror(self._outer, path), path]
 
     def _restore(self, place: Path, backup: Path) -> None:
         self.expand(place.parent)
@@ -152,7 +152,7 @@ class Replay(Overlay):
     def read(self, path: Any, how: Read) -> Any:
         """Bypass the copy of a file that has changed since, such as one that pauses the training."""
         found = super().read(path, how)
-        if found is path or self._base is not None or (place := self.outside(Path(found))) in self.rewound:
+        if found is path or self._outer is not None or (place := self.outside(Path(found))) in self.rewound:
             return found
         is_copy = (shown := self.shown.get(place)) and self.copies.get(place) == disk.version_of(Path(found))
         return str(place) if is_copy and shown != disk.version_of(place) else found
@@ -161,7 +161,7 @@ class Replay(Overlay):
         """Return a file that has appeared during the replay, or an input that the user added after the run began."""
         if self.may_appear(place := self.place(path, follows=how != "link")):
             return place if os.path.lexists(place) else None
-        is_native = self._base is None and disk.is_file(place) and disk.modification_time(place) > self.began_at
+        is_native = self._outer is None and disk.is_file(place) and disk.modification_time(place) > self.began_at
         if is_native and absolute_path(path) == place and place not in self.removed:
             return place  # native code has written it, by this path
         is_hidden = how == "content" and not self.hidden.isdisjoint((place, *place.parents))
@@ -172,12 +172,12 @@ class Replay(Overlay):
         """Return whether a path is missing only because it did not exist when the replay began."""
         way = (place, *place.parents)
         is_known = place in self.shown or not (self.hidden.isdisjoint(way) and self.removed.isdisjoint(way))
-        return not is_known and (self._base is None or not self.history.is_written(original(place)))
+        return not is_known and (self._outer is None or not self.history.is_written(original(place)))
 
     def move(self, call: Call, source: Any, target: Any) -> None:
         start, end = self.place(source), self.place(target)
         is_missing = not os.path.lexists(self.read(source, "link"))
-        if is_missing and self._base is not None and start == original(start):
+        if is_missing and self._outer is not None and start == original(start):
             return  # the process that writes the results moves it
         # `mkstemp` leaves an empty file in the overlay.
         is_placeholder = self.has_real_paths and disk.is_file(start) and not disk.size_of(self.stored(start))
