@@ -14,6 +14,7 @@ from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import Linear
+from tests.virtual.trainer import in_virtual_time
 
 PEERS, ROUNDS = 4, 12
 SAMPLES = ROUNDS * PEERS * 8
@@ -84,6 +85,7 @@ def test_a_slow_peer_of_ad_psgd_has_about_the_learning_rate_of_the_others() -> N
     assert slow[-1][1] < 0.5
 
 
+@in_virtual_time
 async def test_all_peers_of_the_daemon_count_the_same_number_of_samples() -> None:
     rig = Rig(slow_peer("dpsgd"))
     summaries = await rig.run()
