@@ -16,7 +16,7 @@ _TORCH: Final = os.path.dirname(torch.__file__) + os.sep
 _INSTALLED: Final = frozenset(("site-packages", "dist-packages"))
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=65_536)  # more than the modules of a process, which each checkpoint looks up in turn
 def origin_of(path: str) -> Literal["grapevine", "package", "python", "string", "user"]:
     """Return to whom a file or a folder belongs. Code without a file, as from `exec` or a prompt, has the origin "string"."""
     path += os.sep

@@ -18,7 +18,7 @@ from grapevine.system.exit_codes import ExitCode
 
 PREMATURE: Final = (
     "training did not resume: the script ended after {} steps, but the run is at step {}. Let the script run more "
-    "steps or disable its early stopping, and add --resume-changed if it resumes from a checkpoint"
+    "steps, or disable its early stopping"
 )
 EARLY_PHASE: Final = (
     "the script ended before it reached the run's current training phase; start the same script on all peers"
