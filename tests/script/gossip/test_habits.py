@@ -174,5 +174,7 @@ print("weights", *(each.item() for each in model))
     os.utime(tmp_path / "unrelated.pt", (1e9, 1e9))
     assert "weights 6.0 6.0" in machine("habit.py", free_address(), "6", "own.pt").finish()
     assert "ClusterError: training did not resume" in machine("habit.py", free_address(), "3").finish(1)
-    assert "weights 9.0 9.0" in machine("habit.py", free_address(), "9", "own.pt", "unrelated.pt").finish()
-    assert [torch.load(tmp_path / name) for name in ("own.pt", "unrelated.pt")] == [2.0, 6.0]
+    output = machine("habit.py", free_address(), "9", "own.pt", "unrelated.pt").finish()
+    assert "weights 9.0 9.0" in output
+    assert [torch.load(tmp_path / name) for name in ("own.pt", "unrelated.pt")] == [2.0, -1.0]
+    assert "still the older file: unrelated.pt" in output

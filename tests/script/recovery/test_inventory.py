@@ -42,9 +42,9 @@ for step in range(1, num_steps + 1):
 @pytest.fixture(autouse=True)
 def _only_the_script(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(references, "is_user_file", lambda _: False)
+    monkeypatch.setattr(references, "MAX_LIBRARY_REFERENCES", 2000)  # the stack leads to all objects of pytest
     gc.freeze()
     yield
-    gc.unfreeze()
     REGISTERED.clear()
 
 

@@ -55,7 +55,7 @@ def test_a_killed_peer_trains_on_after_a_restart(score: str, machine: Start, tmp
     second = machine(*words, folder=folder, SCORE=score)
     second.wait_for("^step 2 ")
     ready.touch()
-    second.wait_for("has [2-7] samples")
+    second.wait_for(r"^step [5-7]\d has [2-8] samples\nstep \d+ has [2-8] ")  # the last skipped step has a shard too
     go.touch()
     output = second.finish()
     first.finish()
