@@ -86,9 +86,9 @@ def test_the_comparison_finds_each_kind_of_damage() -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_resumed_run(engine: str, machine: Start, expected: Results, tmp_path: Path) -> None:
-    folder, options = tmp_path / "run", f"{ENGINES[engine]} --local 2 --checkpoint saved --checkpoint-every 0.1"
+    folder, options = tmp_path / "run", f"{ENGINES[engine]} --local 2 --checkpoint saved"
     (tmp_path / "stop").touch()
-    killed = start_in(folder, machine, options, tmp_path)
+    killed = start_in(folder, machine, f"{options} --checkpoint-every 0.1", tmp_path)
     killed.wait_for(f"^step {train.HOLD_STEP}$")
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not (files_in(folder / "saved") or any((folder / "saved").rglob("*.safetensors"))):

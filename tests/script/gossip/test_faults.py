@@ -131,8 +131,9 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
     if algorithm == "dpsgd":  # a checkpoint lacks the gradient that a small site repeats for its neighbours
         options += " --no-mix-gradients"
     expected = run_local(machine, tmp_path, 2, options, arguments)
-    options += " --checkpoint saved --checkpoint-every 0.01"
-    words = ["run", *QUIET, "--local", "2", *options.split(), TRAIN, "site={peer}", *arguments.split(), "sample=0.005"]
+    options += " --checkpoint saved"
+    words = ["run", *QUIET, "--local", "2", *options.split(), "--checkpoint-every", "0.01", TRAIN, "site={peer}"]
+    words += [*arguments.split(), "sample=0.005"]
     killed, until = machine(*words), time.monotonic() + PATIENCE_SECONDS
     killed.wait_for(STEP, count=13)
     while not (files_of(tmp_path / "saved", 0) and files_of(tmp_path / "saved", 1)) and time.monotonic() < until:
