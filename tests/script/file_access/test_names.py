@@ -62,7 +62,8 @@ def test_a_rotated_log_keeps_its_rows(has_time_stamp: bool) -> None:
     assert "".join((folder / name).read_text() for name in ("log.2", "log.1", "log")).split() == [*"12345678"]
 
 
-def test_the_saved_gossip_command_is_no_result_of_the_script(tmp_path: Path) -> None:
+def test_the_records_beside_the_checkpoints_are_no_results_of_the_script(tmp_path: Path) -> None:
     results = Results("saved")
     assert tmp_path / "saved/command-052c0ebc.json" not in results
     assert tmp_path / "saved/command-line.json" in results
+    assert tmp_path / "saved/job-end.txt" not in results

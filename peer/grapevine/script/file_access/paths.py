@@ -24,7 +24,7 @@ CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 #: These and the suffixes of exported models.
 MODELS: Final = (*CHECKPOINTS, ".pt2", ".onnx", ".ts", ".jit", ".torchscript")
 #: What Grapevine writes into the folder of `--checkpoint`. The script may write there too.
-OWN_NAMES: Final = re.compile(r"script-.*|peer-\d+|phase-\d+|command-[0-9a-f]{8}\.json|.*\.ckptlog")
+OWN_NAMES: Final = re.compile(r"script-.*|peer-\d+|phase-\d+|command-[0-9a-f]{8}\.json|job-end\.txt|.*\.ckptlog")
 #: Each entry of these folders belongs to another program.
 COMMON_NAMES: Final = (".cache", ".local", "share", "shm")
 MAX_CLAIMED: Final = 10_000
