@@ -63,6 +63,24 @@ def frozen_objects() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def own_variables(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Hide the variables of pytest and of other test modules from the inventory, which would count them as the script's."""
+    from grapevine.script.recovery import references  # torch must not be imported before OMP_NUM_THREADS is set
+
+    all_roots = references._roots
+
+    def is_own(root: references.Reference) -> bool:
+        module, is_function, _ = root.path.partition(":")
+        if module.startswith("tests."):
+            return bool(is_function) or module == request.module.__name__
+        return module.partition(".")[0] not in ("_pytest", "pytest", "pluggy", "xdist", "execnet")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(references, "_roots", lambda: [*filter(is_own, all_roots())])
+        yield
+
+
 @pytest.fixture(scope="session", autouse=True)
 def state_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Make the peers in tests store their secrets in a temporary folder, and not in the home folder of the user."""
