@@ -21,8 +21,9 @@ from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.launch.folders.workplaces import Workplaces
 from grapevine.launch.local.programs import check_program
 from grapevine.options.request import ClusterRequest
-from grapevine.script.file_access.layer import FileLayer, Workplace
+from grapevine.script.file_access.layer import FileLayer
 from grapevine.script.file_access.listing_order import original_order
+from grapevine.script.file_access.stage import Workplace
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.mirror import PREFIX
 from tests.launch.ssh.lab import wait_until

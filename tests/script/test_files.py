@@ -15,8 +15,9 @@ import safetensors.torch
 import torch
 
 from grapevine.script.file_access import paths as files
-from grapevine.script.file_access.layer import FileLayer, Workplace
+from grapevine.script.file_access.layer import FileLayer
 from grapevine.script.file_access.policy import paused
+from grapevine.script.file_access.stage import Workplace
 from grapevine.system.mirror import OUTSIDE
 
 

@@ -15,7 +15,8 @@ from grapevine.channel.events import FilesWithWrongWeights, emit
 from grapevine.checkpoints.script_checkpoints import has_checkpoints
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.file_access.layer import FileLayer, ScriptPosition
+from grapevine.script.file_access.layer import FileLayer
+from grapevine.script.file_access.stage import ScriptPosition
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.recovery.skip_clock import SkipClock
 from grapevine.script.recovery.sources import SourceDigests

@@ -50,9 +50,10 @@ from grapevine.script import stop_signals
 from grapevine.script.children import Children
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, connect
-from grapevine.script.file_access.layer import FileLayer, Workplace
+from grapevine.script.file_access.layer import FileLayer
 from grapevine.script.file_access.listing_order import original_order
 from grapevine.script.file_access.policy import paused
+from grapevine.script.file_access.stage import Workplace
 from grapevine.script.loader.batches import TrainingComplete
 from grapevine.script.progress import counted_steps
 from grapevine.script.shared_calls.communicator import PeerNotNeeded

@@ -10,9 +10,10 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 
 from grapevine.launch.folders.private_copy import PrivateCopy
-from grapevine.script.file_access.layer import FileLayer, ScriptPosition, Workplace
+from grapevine.script.file_access.layer import FileLayer
 from grapevine.script.file_access.policy import paused
 from grapevine.script.file_access.runs import Run
+from grapevine.script.file_access.stage import ScriptPosition, Workplace
 from grapevine.system.mirror import original
 
 

@@ -21,7 +21,7 @@ from grapevine.channel.shared_memory import remove_file
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
-from grapevine.script.file_access.layer import ScriptPosition
+from grapevine.script.file_access.stage import ScriptPosition
 from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots

@@ -32,7 +32,7 @@ from grapevine.checkpoints.script_checkpoints import files_in
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
-from grapevine.script.file_access.layer import ScriptPosition
+from grapevine.script.file_access.stage import ScriptPosition
 from grapevine.script.loader.batches import Batches, TrainingComplete
 from grapevine.script.recovery.step_reads import StepReads
 from grapevine.script.shared_batches.catch_up import CatchUp

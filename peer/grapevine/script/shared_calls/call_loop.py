@@ -18,7 +18,7 @@ from grapevine.protocols.shared_calls.messages import START
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
-from grapevine.script.file_access.layer import ScriptPosition
+from grapevine.script.file_access.stage import ScriptPosition
 from grapevine.script.seeds import common_entropy, seeded_numpy
 from grapevine.script.shared_calls.clock import CommonClock
 from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
