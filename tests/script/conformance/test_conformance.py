@@ -67,14 +67,14 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return results
 
 
-def start_in(folder: Path, machine: Start, options: str, pace: Path) -> Machine:
+def start_in(folder: Path, machine: Start, options: str, pace: Path, **variables: str) -> Machine:
     if not folder.exists():
         folder.mkdir()
         shutil.copy(train.__file__, folder)
     # An idle peer of loader sharding gets only the final model, and the load of the computer decides which peer is idle.
     program = [PATIENT] if "--split loader --join" in options else []
     words = [*program, "run", "--metrics-port", "-1", *options.split(), "train.py"]
-    return machine(*words, folder=folder, PACE=str(pace), TEST_REAL_PLANNER="1")
+    return machine(*words, folder=folder, PACE=str(pace), TEST_REAL_PLANNER="1", **variables)
 
 
 def test_the_comparison_finds_each_kind_of_damage() -> None:
@@ -99,6 +99,32 @@ def test_a_resumed_run(engine: str, machine: Start, expected: Results, tmp_path:
     output = start_in(folder, machine, options, tmp_path).finish()
     wrong = differences(results_in(folder), expected, TOLERANCES[engine])
     assert not wrong, f"{output}\n{wrong}"
+
+
+@pytest.mark.processes
+def test_a_finished_gossip_run_that_gets_more_epochs(machine: Start, expected: Results, tmp_path: Path) -> None:
+    folder, options = tmp_path / "run", f"{ENGINES['ring']} --local 1 --checkpoint saved"
+    start_in(folder, machine, options, tmp_path, EPOCHS="3").finish()
+    output = start_in(folder, machine, options, tmp_path).finish()
+    wrong = differences(results_in(folder), expected, TOLERANCES["ring"])
+    assert not wrong, f"{output}\n{wrong}"
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+def test_a_late_site(machine: Start, expected: Results, tmp_path: Path) -> None:
+    """A site sends no variables. So the late one gets the model, and names what it lacks."""
+    options = f"{ENGINES['federated']} --join {free_address()} --peers 2 --min-peers 1"
+    (tmp_path / "slow").touch()
+    first = start_in(tmp_path / "first", machine, options, tmp_path, EPOCHS="7")
+    first.wait_for(f"^step {train.HOLD_STEP}$")
+    late = start_in(tmp_path / "late", machine, options, tmp_path / "unhindered", EPOCHS="7")
+    late.wait_for("can't restore `")
+    (tmp_path / "slow").unlink()
+    output = first.finish() + late.finish()
+    one, other = results_in(tmp_path / "first"), results_in(tmp_path / "late")
+    assert other["weights"] == one["weights"], output
+    assert not [name for name in differences(one, expected, TOLERANCES["federated"]) if name.startswith("best")], output
 
 
 @pytest.mark.processes

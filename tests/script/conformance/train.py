@@ -10,8 +10,10 @@ The variable PACE names a folder with which a test holds the script at step HOLD
 from __future__ import annotations
 
 import copy
+import io
 import json
 import os
+import pickle
 import posix  # unlike `os`, it always shows the real files
 import time
 from pathlib import Path
@@ -57,10 +59,11 @@ def main() -> None:
     ema_vector = nn.utils.parameters_to_vector(model.parameters()).detach()
     center, pool, step, best, num_bad = torch.zeros(4), ImagePool(), 0, float("inf"), 0
     history, training_losses, first_models = [], [], list[Any]()
+    ema_array, replay_buffer = np.zeros((4, 4)), np.zeros((64, 4))
     (out := Path("out")).mkdir(exist_ok=True)
     log = (out / "open.txt").open("w")
 
-    for epoch in range(20):
+    for epoch in range(int(os.environ.get("EPOCHS", 20))):
         model.train()
         total, num_batches = 0.0, 0
         for inputs, targets in loader:
@@ -76,6 +79,8 @@ def main() -> None:
                     ema_dict[name].lerp_(each, 0.01)
                 ema_vector.lerp_(nn.utils.parameters_to_vector(model.parameters()), 0.01)
                 center = center.lerp(outputs.mean(0), 0.01)
+            ema_array = 0.99 * ema_array + 0.01 * model.weight.detach().numpy()
+            replay_buffer[step % 64] = outputs[0].detach().numpy()
             if step % EPOCH_STEPS == 5:
                 pool.add(outputs[0])
             pace(step := step + 1, len(inputs))
@@ -97,6 +102,8 @@ def main() -> None:
         (out / f"epoch-{epoch - 2}.pt").unlink(missing_ok=True)
         if score < best:
             best, num_bad, best_weights, best_predictions = score, 0, copy.deepcopy(model.state_dict()), predictions
+            best_array, best_pickle = model.weight.detach().clone().numpy(), pickle.dumps(model.state_dict())
+            torch.save(best_weights, best_file := io.BytesIO())
             torch.save(best_weights, out / "best.pt")
             if hasattr(torch.jit, "script"):
                 torch.jit.script(model).save(str(out / "best.jit"))  # type: ignore[no-untyped-call]
@@ -117,6 +124,11 @@ def main() -> None:
         "training losses": training_losses,
         "list of models": [each["weight"].tolist() for each in first_models],
         "best weights": best_weights["weight"].tolist(),
+        "EMA array": ema_array.tolist(),
+        "replay buffer": replay_buffer.tolist(),
+        "best array": best_array.tolist(),
+        "best pickle": pickle.loads(best_pickle)["weight"].tolist(),
+        "best file in memory": torch.load(io.BytesIO(best_file.getvalue()))["weight"].tolist(),
         "best predictions": best_predictions.tolist(),
     }
     (out / "variables.json").write_text(json.dumps(variables))

@@ -27,7 +27,7 @@ from grapevine.script.state.heap import instances_of, referred_instances_of
 STEPS = 8
 #: `out` stands for a model's outputs: the step's number in the run, and zeros in a replay.
 SCRIPT = """
-import collections, copy, numpy, torch, grapevine
+import collections, copy, io, numpy, pickle, safetensors.torch, torch, grapevine
 from torch.utils.data import TensorDataset
 model = torch.nn.Linear(3, 2)
 optimizer = torch.optim.SGD(model.parameters())
@@ -110,6 +110,13 @@ KEPT = {
     "selection": ("", "kept = out[out > 0]", "kept"),
     "views": ("", "flat = out.clone(); row = flat[1]", "(flat.add_(1), row)"),
     "expanded": ("", "wide = out[0].clone().expand(1 << 30, 3)", "wide[-1]"),
+    "array": ("ema = numpy.zeros((2, 3)); row = ema[1]", "ema += out[0].numpy()", "ema, row"),
+    "large array": ("bank = numpy.zeros((1 << 20, 3))", "bank[step] = out[0].numpy()", "bank[:9]"),
+    "arrays in tuples": ("seen = []", "seen.append(last := (step, ((out + 1).numpy()[0],)))", "seen, last"),
+    "selected array": ("", "optimizer.kept = out.numpy()[out.numpy() > 0]", "optimizer.kept"),
+    "pickle": ("", "best = pickle.dumps([out, out.repeat(9, 999)])", "pickle.loads(best)"),
+    "file in memory": ("", "torch.save([out, -out], best := io.BytesIO()); best.seek(0)", "torch.load(best)"),
+    "safetensors": ("", "best = safetensors.torch.save({'w': out})", "safetensors.torch.load(best)"),
     "two state_dicts": (
         "pair = [copy.deepcopy(model.state_dict()) for _ in 'ab'][:: -1 if is_replay else 1]",
         "for n, each in enumerate(pair): each['bias'].fill_(n + out.mean())",
@@ -140,6 +147,32 @@ def test_values_per_sample_are_restored_but_another_peer_keeps_its_batch(shard: 
     torch.testing.assert_close(found, (expected, batch if shard == 4 else torch.zeros(3, 3)))
 
 
+def test_arrays_per_sample_are_restored_but_another_peer_keeps_its_batch() -> None:
+    script = "joined = numpy.zeros(0)", "y = out.numpy() + 1; joined = numpy.append(joined, y)", "joined, y.shape"
+    (expected, _), saved = execute(*script, shard=4)
+    torch.testing.assert_close(execute(*script, saved, shard=3), (expected, (3, 3)))
+
+
+def test_a_state_supplies_only_the_tensors_of_a_pickle() -> None:
+    script = "", "best = pickle.dumps((min if is_replay else max, out.mean()))", "pickle.loads(best)"
+    assert execute(*script, execute(*script)[1]) == (min, STEPS)
+
+
+def test_a_peer_that_gets_only_the_final_state_names_what_it_lacks(capfd: pytest.CaptureFixture[str]) -> None:
+    inventory = Inventory()
+    inventory.shard = lambda: ShardPosition(1, 1, 4, 0)
+    names = {"__name__": "__main__", "ema": torch.zeros(3), "bank": numpy.zeros(3), "data": torch.ones(3)}
+    code = "own.begin(); ema += 1; bank += 1; own.restore_variables(own.read(trained, is_final=True), trained)"
+    exec(code, names | {"own": inventory, "trained": Trained([])})
+    assert "such as `ema`, `bank`, may be out of date" in capfd.readouterr().err
+
+
+def test_a_state_scans_the_heap_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "get_objects", spy := Mock(wraps=gc.get_objects))
+    Inventory().read(Trained([]))
+    assert spy.call_count == 1
+
+
 def test_scores_by_file_name_are_restored_and_keep_the_names_of_the_new_folder() -> None:
     script = "scores = {}", "scores[f'version_{is_replay:d}/{step}.ckpt'] = out.mean()", "scores"
     found = execute(*script, execute(*script, shard=4)[1], shard=4)
@@ -153,8 +186,8 @@ def test_a_view_of_the_data_is_not_overwritten_with_other_samples() -> None:
 
 
 def test_datasets_are_not_copied() -> None:
-    setup = "x = torch.ones(5 << 20); samples = [torch.ones(500) for _ in range(2001)]"
-    script = setup, "if step == 2: later, half = TensorDataset(x + 1), x[::2]", "out"
+    setup = "x = torch.ones(5 << 20); samples = [torch.ones(500) for _ in range(2001)]; y = numpy.ones(9999)"
+    script = setup, "if step == 2: later, views = TensorDataset(x + 1), (x[::2], y[::2], x.numpy())", "out"
     expected, saved = execute(*script)
     assert len(saved) < 10_000
     assert torch.equal(execute(*script, saved), expected)
@@ -183,6 +216,8 @@ def test_a_dataset_is_not_hashed_again_for_each_state(monkeypatch: pytest.Monkey
     ("setup", "update", "name", "is_foreseen"),
     [
         ("", "graph = out.to_sparse()", "graph", True),
+        ("", "raw = out.double().numpy().tobytes()", "raw", True),
+        ("", "best = pickle.dumps(out[out > 0])", "best", False),
         ("kept = set()", "kept.add(out + 1)", "kept", True),
         ("kept = {}", "if is_replay: kept['best'] = out + 1", "kept['best']", False),
         ("bank = torch.zeros(5 << 20)", "bank.data[1] = 1 + out.mean()", "bank", False),

@@ -78,7 +78,7 @@ class GossipLoop(Engine):
         gradients.losses.declared_reduction = request.loss_reduction
         gradients.sums_buffers = False
         daemon.on_lost = self._continue_alone
-        self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
+        self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop, self._see_line)
         self._times = StepTimes(request, self.batches)
         self._has_caught_up = False  # the steps that a straggler skips after that have a valid model
         self._sites: SiteRules | None = None
@@ -205,6 +205,10 @@ class GossipLoop(Engine):
                 print_warning(each.sentence(has_ended=True))
         if num_lost := script.mixed.averaged.num_lost:
             print_warning(f"the averaged model lacks the last steps of {num_lost} lost peer(s)")
+
+    def _see_line(self, line: int) -> None:
+        if self._script is not None:
+            self._script.skipped.see_line(line)
 
     def blame(self, error: BaseException) -> BaseException:
         """If the script exits inside its loop, keep its variables for the last checkpoint. Only the exception still refers to them."""

@@ -65,10 +65,11 @@ class LoopEnd:
 
     Args:
         on_end: Called in the loop's thread when the loop ends. After an exception, it is called once a handler has dealt with it.
+        on_line: Called before each line of the loop, with its distance from the line of the last step.
     """
 
-    def __init__(self, on_end: Callable[[], object]) -> None:
-        self._on_end = on_end
+    def __init__(self, on_end: Callable[[], object], on_line: Callable[[int], object] = lambda _: None) -> None:
+        self._on_end, self._on_line, self._step_line = on_end, on_line, 0
         self._frame: FrameType | None = None
         self._outside: FrameType | None = None
         self._inside: frozenset[int] = frozenset()
@@ -104,7 +105,7 @@ class LoopEnd:
             self._find_loop()
             self._handled = sys.exception()
         if self._frame is not None:
-            self._frame.f_trace = self._see
+            self._frame.f_trace, self._step_line = self._see, self._frame.f_lineno or 0
             sys.settrace(self._ignore)
 
     def _find_loop(self) -> None:
@@ -137,7 +138,9 @@ class LoopEnd:
     def _see(self, frame: FrameType, event: str, argument: object) -> Any:
         if frame is not self._frame:
             return None
-        if event == "exception" or (event == "line" and frame.f_lasti in self._inside):
+        if is_inside := event == "line" and frame.f_lasti in self._inside:
+            self._on_line(frame.f_lineno - self._step_line)
+        if event == "exception" or is_inside:
             return self._see
         operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if operation in ("PUSH_EXC_INFO", "YIELD_VALUE") or (event == "line" and sys.exception() is not self._handled):

@@ -30,6 +30,7 @@ from grapevine.script.gossip.skipped_state import Moment, SkippedState
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.step_times import StepTimes
 from grapevine.script.recovery.inventory import Inventory
+from grapevine.script.state.heap import one_scan
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.step_settings import rate_of, with_rate
 from grapevine.script.step_gradients.gradient_vector import GradientVector
@@ -197,6 +198,7 @@ class Participant(ABC):
 
     # the state of the optimizers
 
+    @one_scan()
     def save(self, *, ends_phase: bool = False) -> None:
         """Save the optimizer state. With `ends_phase`, omit the hyperparameters, which already belong to the next phase."""
         self._daemon.send_optimizers(self._pack(ends_phase=ends_phase), self.count.steps)

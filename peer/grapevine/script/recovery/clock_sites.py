@@ -40,6 +40,11 @@ def decides(caller: FrameType) -> bool:
     return (path, caller.f_lineno) in _deciding_calls(_visible_files(caller), has_comparisons=True)
 
 
+def may_start_limit(caller: FrameType) -> bool:
+    """Return whether a deciding reading in this frame may be the start of a time limit: the user's own, or Lightning's `max_time`."""
+    return is_user_file(caller.f_code.co_filename) or module_of(caller).endswith(".callbacks.timer")
+
+
 def schedules(caller: FrameType) -> bool:
     """Return whether the clock reading at the current line of this frame may reach a learning rate."""
     return (caller.f_code.co_filename, caller.f_lineno) in _deciding_calls(

@@ -1,8 +1,8 @@
 """The inventory of the training state, which every engine saves, and restores after a resume or a late join.
 
 An engine stores its optimizers and their parameters itself. The inventory has everything else that a replay computes from stale weights or
-placeholder batches: other models (models.py), the tensors in variables (variables.py), and registered objects (registered.py). A tensor
-that outlives a replay is restored, or verified by a checksum. Otherwise the script ends with an error that names the variable.
+placeholder batches: other models (models.py), the tensors, arrays and bytes in variables (variables.py, arrays.py), and registered objects
+(registered.py). What outlives a replay is restored, or verified by a checksum. Otherwise the script ends with an error that names it.
 
 An entry is replicated, unless it is local to its peer: the current shard (shard_variables.py), and whatever is outside the scope of
 `grapevine.join` (script/state/scope.py). At a federated site all entries are local, so its daemon puts them only into its own checkpoints.
@@ -11,11 +11,13 @@ An entry is replicated, unless it is local to its peer: the current shard (shard
 from __future__ import annotations
 
 import json
+import math
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
 
+import numpy
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -23,6 +25,7 @@ from torch.utils.data import DataLoader
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.loader.position import ShardPosition
+from grapevine.script.recovery.arrays import ArrayBaseline, array_entry, arrays_in, load_arrays, size_of
 from grapevine.script.recovery.changes import Baseline, memory_of, signature_of
 from grapevine.script.recovery.encoding import TensorTable, decode, encode, stored
 from grapevine.script.recovery.models import Model, find_models, paired, read_models, restore_model
@@ -31,6 +34,7 @@ from grapevine.script.recovery.references import (
     Reference,
     elements_of,
     follow,
+    substitute,
     walk,
     without_comprehensions,
 )
@@ -48,18 +52,24 @@ from grapevine.script.recovery.variables import (
     write_values,
 )
 from grapevine.script.state.constants import is_large
-from grapevine.script.state.heap import all_modules, instances_of
+from grapevine.script.state.heap import all_modules, instances_of, one_scan
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.scope import join_scope
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.own_process import print_warning
+from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import outside_transforms, own_buffers, own_parameters, tree_leaves
 
 #: The variables are watched in this many steps before the end of a replay.
 WATCHED_STEPS: Final = 6
 MAX_NAMED: Final = 4
+#: The default engine's replay computes arrays from logged reads. So a larger array, such as a replay buffer, is only verified.
+REPLAYED_BYTES: Final = 64 << 20
 NOT_RESTORED: Final = "can't restore {} after the replay of earlier steps, so the values may be wrong"
 FIX: Final = "save such state with grapevine.register_state"
+ONLY_FINAL: Final = (
+    "this peer has only the run's final modules and registered objects. Other variables that depend on the weights{} may be "
+    "out of date; take them from a peer that ran all steps"
+)
 NOT_RESUMABLE: Final = "a resume or a late join may stop with an error: {}"
 
 SavedInventory = Mapping[str, Any]
@@ -105,8 +115,9 @@ class Inventory:
         self._datasets: tuple[type, ...] = ()  # their classes need not inherit from `Dataset`
         self._lengths: dict[int, int] = {}  # of the lists at the start
         self._replay: Baseline | None = None
+        self._start_arrays = self._replay_arrays = ArrayBaseline()
         self._num_replays = self._num_replayed = 0
-        self._watched = ShardVariables()
+        self._watched, self._has_final_state = ShardVariables(), False
         self._warn_once = warn_once = cache(print_warning)
         self._warn: Callable[[str], object] = lambda problem: warn_once(NOT_RESUMABLE.format(problem))
         self._writer = VariableWriter(self._warn)
@@ -119,7 +130,7 @@ class Inventory:
         kinds = (type(vars(each).get("dataset")) for each in instances_of(DataLoader))
         self._datasets = tuple(each for each in kinds if not issubclass(each, CONTAINERS))
         references, _ = self._walk(is_start=True)
-        self._has_begun = True
+        self._has_begun, self._start_arrays = True, ArrayBaseline(references)
         self._lengths = {id(each.value): len(each.value) for each in references if type(each.value) in (list, deque)}
         with outside_transforms():
             self._start = Baseline(_tensors(references))
@@ -148,14 +159,7 @@ class Inventory:
         self, references: Sequence[Reference], trained: Trained, unchanged: Container[int]
     ) -> list[Variable]:
         """Return the references to tensors, and decide which of them are local."""
-        scope = join_scope()
-        states = tree_leaves([[*each.state.values()] for each in trained.optimizers])
-        weights = [
-            *trained.parameters(),
-            *_weights(all_modules()),
-            *(each for each in states if isinstance(each, Tensor)),
-        ]
-        held = {*map(memory_of, weights)}
+        scope, held = join_scope(), _held(trained)
 
         def shared(found: Tensor) -> Tensor | None:
             if (tensor := resolved(found)) is None or memory_of(tensor) in held:
@@ -183,6 +187,7 @@ class Inventory:
     ) -> list[dict[str, Any]]:
         return read_models(models, trained.parameters(), () if self._copies_frozen else unchanged)
 
+    @one_scan()
     def read(self, trained: Trained, *, is_final: bool = False) -> dict[str, Any]:
         """Return the inventory's part of a state, without copying tensors. Warn once about each thing that a resume could not restore.
 
@@ -209,6 +214,7 @@ class Inventory:
         return {
             "models": saved_models,
             "variables": json.dumps(entries),
+            "arrays": json.dumps({} if is_final else self._read_arrays(references, trained, unchanged, table)),
             "containers": describe_containers(containers, variables, unchanged, table),
             "data": data,
             "registered": {name: self._read_registered(name, table) for name in [*REGISTERED]},
@@ -216,6 +222,18 @@ class Inventory:
             "shard": self.shard and [*self.shard()],
             "is_final": is_final,
         }
+
+    def _read_arrays(
+        self, references: Sequence[Reference], trained: Trained, unchanged: set[int], table: TensorTable
+    ) -> dict[str, Any]:
+        arrays = arrays_in(references)
+        entries = {each.path: ["local", None] for each in arrays if getattr(each.value, "base", None) is not None}
+        for each in self._start_arrays.changed(arrays, unchanged | _held(trained)) if arrays else ():
+            entries[each.path] = entry = array_entry(each.value, table, math.inf if self.shard else REPLAYED_BYTES)
+            is_logged = self.shard is None and each.is_a(numpy.ndarray)
+            if entry[0] == "digest" and not is_logged and _is_essential(each, trained):
+                self._warn(f"`{each.name.partition('[')[0]}` has an unknown format, so a replay must reproduce it")
+        return entries
 
     def _collecting(
         self, references: Sequence[Reference], variables: Sequence[Variable], unchanged: Container[int]
@@ -269,6 +287,7 @@ class Inventory:
         # Other peers may be waiting during a later replay.
         with outside_transforms():
             self._replay = Baseline(_tensors(references), is_exact=not self._num_replays)
+        self._replay_arrays = ArrayBaseline(references)
         self._num_replays, self._num_replayed = self._num_replays + 1, 0
         if self.shard is not None:
             self._watched.see(self.shard(), references, is_near=False)
@@ -306,8 +325,9 @@ class Inventory:
                 )
         return has_all
 
+    @one_scan()
     def restore_variables(self, saved: SavedInventory | None, trained: Trained, *, is_exact: bool = True) -> bool:
-        """Restore or verify the tensors in the script's variables at the end of a replay. Return whether that covered all of them.
+        """Restore or verify the script's variables at the end of a replay. Return whether that covered all of them.
 
         Args:
             saved: None if there is no state for this script, which causes a warning.
@@ -347,7 +367,7 @@ class Inventory:
                     refill(each.value, state["containers"][path], state["tensors"], trained.accelerator())
             references, _ = self._walk({*state["data"]})
 
-        def is_local(reference: Reference, value: Tensor) -> bool:
+        def is_local(reference: Reference, value: Any) -> bool:
             if id(reference.value) in lasting and is_exact:
                 return False
             if reference.value.shape != value.shape:
@@ -355,8 +375,11 @@ class Inventory:
             return not (replaces_batch or id(reference.value) in lasting) and self._watched.follows_batch(reference)
 
         copies = copies_of_weights(references, trained.groups()) if state["is_final"] or join_scope() else []
+        if state["is_final"]:
+            self._report_final([each for each in references if each.is_users and each.path not in entries], trained)
         if state["is_final"] and position is None:
-            references = [each for copy in copies for each in copy]
+            serialized = [each for each in arrays_in(references) if _is_essential(each, trained)]
+            references = [*(each for copy in copies for each in copy), *serialized]
         _borrow(_untouched(copies), entries, state["tensors"])
         named = [each for path, each in follow(entries).items() if path in entries]
         variables = self._variables([*named, *references], trained, self._start.unchanged())
@@ -367,8 +390,10 @@ class Inventory:
             for each in touched
             if id(each.tensor) not in done and (position is None or id(each.tensor) in lasting)
         ]
+        wrong += self._load_arrays(state, references, trained, kept, lasting, is_local)
         if wrong and self.is_replaying:
-            is_error = is_exact and any(each.is_users or each.path in entries for each in wrong)
+            own = (each for each in wrong if each.is_users or each.path in entries)
+            is_error = is_exact and any(_is_essential(each, trained) for each in own)
             self._report(_listed(wrong), FIX, is_error=is_error)
         return not wrong
 
@@ -398,6 +423,55 @@ class Inventory:
                 pairs.append((tensor, padded(value, tensor) if may_have_new_size else value))
         write_values(pairs, self._start)
         return done
+
+    def _load_arrays(
+        self,
+        state: SavedInventory,
+        references: Sequence[Reference],
+        trained: Trained,
+        kept: set[int],
+        lasting: Container[int],
+        is_local: Callable[[Reference, Any], bool],
+    ) -> list[Reference]:
+        """Restore or verify the arrays and bytes, and return those that may be wrong."""
+
+        def may_overwrite(own: Any) -> bool:
+            return self._start_arrays.has(own) or (own.flags.owndata and (self.shard is None or id(own) in lasting))
+
+        def adapt(reference: Reference, value: Any) -> Any:
+            if is_local(reference, value):
+                return reference.value
+            may_have_new_size = self.accepts_changes and self._start_arrays.has(reference.value)
+            return padded(value, reference.value) if may_have_new_size else value
+
+        entries = json.loads(state.get("arrays", "{}"))
+        if not (arrays := arrays_in([*(follow(entries).values() if entries else ()), *references])):
+            return []
+        touched = self._replay_arrays.changed(arrays, kept | _held(trained))
+        done, substitutes = load_arrays(arrays, entries, state["tensors"], may_overwrite, adapt)
+        done |= {id(each.value) for each in arrays if entries.get(each.path) == ["local", None]}
+        left = substitute(substitutes, lambda: self._walk({*state["data"]})[0])
+
+        def matters(each: Reference) -> bool:
+            if not each.is_a(numpy.ndarray):
+                return True
+            if each.path not in entries and not self._start_arrays.changed([each], ()):
+                return False  # it has its initial values again, as in the run
+            return each.path in entries if self.shard is None else id(each.value) in lasting
+
+        return [*arrays_in(left), *(each for each in touched if id(each.value) not in done and matters(each))]
+
+    def _report_final(self, references: Sequence[Reference], trained: Trained) -> None:
+        """Say once what a final state lacks. Name the variables that the training updates in place."""
+        if self._has_final_state:
+            return
+        self._has_final_state, same = True, self._start.unchanged() | _held(trained)
+        tensors = (each for each in references if each.is_a(Tensor) and self._start.has(each.value))
+        updated = [each for each in tensors if memory_of(each.value) not in same]
+        if self.shard is not None:
+            arrays = [each for each in arrays_in(references) if self._start_arrays.has(each.value)]
+            updated += self._start_arrays.changed(arrays, same)
+        print_notice(ONLY_FINAL.format(f", such as {_listed(updated)}," if updated else ""))
 
     def _report(self, what: str, fix: str, *, is_error: bool = True) -> None:
         if is_error and not self.accepts_changes:
@@ -442,6 +516,19 @@ def _weights(modules: Iterable[nn.Module]) -> list[Tensor]:
     return [each for each in found if each is not None and resolved(each) is each]
 
 
+def _held(trained: Trained) -> set[int]:
+    """Return the memory of all modules and of the optimizers."""
+    states = tree_leaves([[*each.state.values()] for each in trained.optimizers])
+    tensors = [*trained.parameters(), *_weights(all_modules()), *(each for each in states if isinstance(each, Tensor))]
+    return {*map(memory_of, tensors)}
+
+
+def _is_essential(reference: Reference, trained: Trained) -> bool:
+    """Return False for bytes that are too short for a model, such as a plot. If they differ, that causes only a warning."""
+    num_weights = min((sum(map(Tensor.numel, group)) for group in trained.groups()), default=0)
+    return reference.is_a(Tensor, numpy.ndarray) or size_of(reference.value) >= num_weights
+
+
 def _untouched(copies: Sequence[list[Reference]]) -> list[list[Reference]]:
     """Return the copies of the initial weights that a `grapevine.join` block has not updated so far. They may become an EMA."""
     if (scope := join_scope()) is None:
@@ -465,5 +552,5 @@ def _borrow(copies: Sequence[list[Reference]], entries: Mapping[str, Any], tenso
 
 def _listed(references: Sequence[Reference]) -> str:
     names = [*dict.fromkeys(f"`{each.name}`" for each in references)]
-    more = f" and {len(names) - MAX_NAMED} more tensors" if len(names) > MAX_NAMED else ""
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more

@@ -7,6 +7,7 @@ Checkpoints contain these paths. Other threads may change the objects during a w
 from __future__ import annotations
 
 import ctypes
+import io
 import os
 import re
 import sys
@@ -35,6 +36,10 @@ MAX_LIBRARY_REFERENCES: Final = 100_000
 #: Marks the elements of a set in a path. They have no name that another process could follow.
 UNNAMED: Final = "<element "
 CONTAINERS: Final = (dict, list, tuple, deque)
+#: A walk finds the objects of exactly these classes like tensors.
+BUFFERS: Final = frozenset({numpy.ndarray, bytes, bytearray, io.BytesIO})
+#: A substitute reaches its place through this many nested tuples.
+MAX_TUPLES: Final = 4
 _LEAVES: Final = (
     str,
     bytes,
@@ -97,7 +102,7 @@ def walk(
     paths: Container[str] | None = None,
     datasets: tuple[type, ...] = (),
 ) -> list[Reference]:
-    """Return each reference to a tensor, and the shortest path to each other object that may hold one.
+    """Return each reference to a tensor, an array or bytes, and the shortest path to each other object that may hold one.
 
     Args:
         enters: Returns whether to search inside an object.
@@ -122,7 +127,7 @@ def walk(
                 path = f"{owner.path}/{key}"
             if id(value) in seen if paths is None else path not in paths:
                 continue
-            if issubclass(kind, Tensor):
+            if issubclass(kind, Tensor) or kind in BUFFERS:
                 found.append(Reference(path, value, owner, owner.is_users, owner.is_in_dataset))
                 continue
             seen[id(value)] = value
@@ -141,6 +146,43 @@ def follow(paths: Iterable[str]) -> dict[str, Reference]:
     """Return the objects at these paths and on the way to them. A path that does not exist is left out."""
     prefixes = {start for path in paths for start in accumulate(path.split("/"), "{}/{}".format)}
     return {each.path: each for each in walk(paths=prefixes)}
+
+
+def substitute(new: dict[int, Any], find: Callable[[], list[Reference]]) -> list[Reference]:
+    """Make the script refer to new objects instead of those with these ids. Return the references of `find` that can't change."""
+    if not new:
+        return []
+    replaced = []  # keeps their ids in use
+    for frame in _frames():
+        if _are_users(frame.f_globals) and frame.f_code.co_flags & CO_OPTIMIZED:
+            frame.f_locals.update({name: new[id(each)] for name, each in frame.f_locals.items() if id(each) in new})
+            if sys.version_info < (3, 13):
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    for _ in range(MAX_TUPLES + 1):
+        owners = {id(each.parent.value): each.parent.value for each in find() if each.parent and id(each.value) in new}
+        if not owners:
+            return []
+        replaced.append(owners)
+        for owner in owners.values():
+            with suppress(TypeError, AttributeError):
+                _substitute_in(owner, new)
+    return [each for each in find() if id(each.value) in new]
+
+
+def _substitute_in(owner: Any, new: dict[int, Any]) -> None:
+    kind: Any = type(owner)
+    if issubclass(kind, tuple):
+        new[id(owner)] = tuple.__new__(kind, [new.get(id(each), each) for each in elements_of(owner)])
+        return
+    for key, each in _content(owner):
+        if id(each) in new and kind is FunctionType and key in owner.__code__.co_freevars:
+            owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = new[id(each)]
+        elif id(each) in new:
+            owner[key] = new[id(each)]
+    assign: Any = setattr if issubclass(kind, type) else object.__setattr__
+    for name, each in _attributes(owner):
+        if id(each) in new:
+            assign(owner, name, new[id(each)])
 
 
 def without_comprehensions(path: str) -> str:
@@ -162,7 +204,7 @@ def _is_portable(key: Any) -> bool:
 
 
 def _is_leaf(kind: type) -> bool:
-    if issubclass(kind, Tensor):
+    if issubclass(kind, Tensor) or kind in BUFFERS:
         return False
     return issubclass(kind, _LEAVES) or any(_module_of(each).partition(".")[0] in _CLOSED for each in kind.__mro__)
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from numpy import ndarray
 from torch import Tensor
 
 from grapevine.script.loader.position import ShardPosition
@@ -19,7 +20,7 @@ from grapevine.script.recovery.tensor_values import address_of
 
 
 class _Step(NamedTuple):
-    """The script's tensors and containers in one step, by their ids, and the shapes by their paths."""
+    """The script's tensors, arrays and containers in one step, by their ids, and the shapes by their paths."""
 
     position: ShardPosition
     tensors: dict[int, weakref.ref[Tensor]]
@@ -38,14 +39,14 @@ class ShardVariables:
 
     def see(self, position: ShardPosition, references: Sequence[Reference], *, is_near: bool) -> None:
         """Record a step. Containers have no weak references, so they are held only near the end of the replay."""
-        tensors = [each for each in references if each.is_a(Tensor)]
+        tensors = [each for each in references if each.is_a(Tensor, ndarray)]
         containers = [each.value for each in references if is_near and each.is_a(list, deque, dict)]
         self._steps.append(
             _Step(
                 position,
                 {id(each.value): weakref.ref(each.value) for each in tensors},
                 {id(each): (each, len(elements_of(each))) for each in containers},
-                {each.path: tuple(each.value.shape) for each in tensors if address_of(each.value)},
+                {each.path: tuple(each.value.shape) for each in tensors if each.is_a(ndarray) or address_of(each.value)},
             )
         )
         for step in self._steps[:-4]:  # they would keep their batches alive
@@ -65,14 +66,14 @@ class ShardVariables:
                 found.add(number)
             elif number in last.tensors and last.tensors[number]() is each.value:
                 found.update((number, *(id(owner.value) for owner in each.owners() if owner.is_a(list, deque))))
-            elif each.is_a(Tensor) and _grows([step.shapes.get(each.path) for step in earlier[-3:]]):
+            elif each.is_a(Tensor, ndarray) and _grows([step.shapes.get(each.path) for step in earlier[-3:]]):
                 found.add(number)
         return found
 
     def follows_batch(self, reference: Reference) -> bool:
         """Return whether a tensor had another shape with a placeholder batch, or is an activation that a backward pass may need."""
         shape = tuple(reference.value.shape)
-        is_activation = bool(shape) and reference.value.grad_fn is not None
+        is_activation = bool(shape) and reference.is_a(Tensor) and reference.value.grad_fn is not None
         shapes = [each.shapes[reference.path] for each in self._steps if reference.path in each.shapes]
         has_one_size = len({each.position.size for each in self._steps}) < 2 or not shapes
         return any(each != shape for each in shapes) or (is_activation and has_one_size)

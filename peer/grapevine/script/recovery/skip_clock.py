@@ -12,9 +12,8 @@ from types import FrameType
 
 from grapevine.script.global_hooks import AFTER_STEP, hooked
 from grapevine.script.patching import Method, calling_frame, patched
-from grapevine.script.recovery.clock_sites import CLOCKS, decides
+from grapevine.script.recovery.clock_sites import CLOCKS, decides, may_start_limit
 from grapevine.script.recovery.job_start import JobStart
-from grapevine.script.user_code import is_user_file
 
 
 class SkipClock:
@@ -51,7 +50,7 @@ class SkipClock:
         return new
 
     def _reading(self, seconds: float, caller: FrameType) -> float:
-        is_start = not self.has_trained and is_user_file(caller.f_code.co_filename) and decides(caller)
+        is_start = not self.has_trained and may_start_limit(caller) and decides(caller)
         return JobStart(seconds, self) if is_start else seconds
 
     def _after_step(self, *_: object) -> None:

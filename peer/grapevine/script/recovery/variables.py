@@ -130,11 +130,11 @@ def write_values(pairs: Iterable[tuple[Tensor, Tensor]], start: Baseline) -> Non
             rebind(tensor, value)
 
 
-def padded(value: Tensor, own: Tensor) -> Tensor:
-    """Extend a saved value with the rest of a larger tensor. A script that now runs more epochs allocates a longer history."""
-    if own.shape == value.shape or own.dim() != value.dim() or any(map(int.__lt__, own.shape, value.shape)):
+def padded(value: Any, own: Any) -> Any:
+    """Extend a saved value with the rest of a larger tensor or array. A script that now runs more epochs allocates a longer history."""
+    if own.shape == value.shape or own.ndim != value.ndim or any(map(int.__lt__, own.shape, value.shape)):
         return value
-    extended = own.detach().to(value, copy=True)
+    extended = own.detach().to(value, copy=True) if isinstance(own, Tensor) else own.copy()
     extended[tuple(map(slice, value.shape))] = value
     return extended
 

@@ -22,6 +22,7 @@ from grapevine.script.recovery.counters import SavedCounters
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.recovery.step_reads import OTHER_RESULTS, StepReads
 from grapevine.script.state.generators import random_state, restore_random
+from grapevine.script.state.heap import one_scan
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.exit_codes import ExitCode
@@ -103,6 +104,7 @@ class CatchUp:
             self._has_other_metrics = True
             print_warning(OTHER_RESULTS.format(reason))
 
+    @one_scan()
     def state(self, num_sums: int, *, ends_step: bool, is_final: bool = False) -> dict[str, Any]:
         """Return the state after `num_sums` all-reduces. Raises StateError.
 

@@ -32,7 +32,7 @@ from grapevine.protocols.shared_calls.shared_values import (
     unpack_seconds,
 )
 from grapevine.script.patching import patched
-from grapevine.script.recovery.clock_sites import CLOCKS, decides, schedules
+from grapevine.script.recovery.clock_sites import CLOCKS, decides, may_start_limit, schedules
 from grapevine.script.recovery.job_start import JobStart
 from grapevine.script.shared_calls.hooks import TorchHooks
 from grapevine.script.shared_calls.tensors.packing import FEW
@@ -101,10 +101,10 @@ class CommonClock:
         if (
             self.has_trained
             or self._downtime is None
-            or not is_user_file(caller.f_code.co_filename)
+            or not may_start_limit(caller)
             or schedules(caller)
         ):
-            return now  # a schedule spans all jobs, and so does Lightning's `max_time`
+            return now  # a schedule spans all jobs
         self._first = seconds
         return JobStart(now, self) if self._job_starts else now
 

@@ -6,14 +6,21 @@ unrelated to the training; scope.py decides which ones may be sent or overwritte
 from __future__ import annotations
 
 import gc
+import weakref
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import chain, compress, starmap
-from typing import Any
+from typing import Any, Final
 
 from torch import nn
 from torch.nn.parameter import is_lazy
+from torch.optim.lr_scheduler import LRScheduler
 
 from grapevine.system.torch_internals import CHILDREN, own_children
+
+_OF_STATES: Final = (nn.Module, LRScheduler)
+_scanned: Final = ContextVar[list[weakref.ref[Any]] | None]("scanned", default=None)
 
 
 def _scan(source: Iterator[list[Any]], is_wanted: Callable[[int], bool]) -> list[Any]:
@@ -31,8 +38,20 @@ def _subclass_ids(classes: Iterable[type]) -> set[int]:
     return {number for each in classes for number in (id(each), *_subclass_ids(type.__subclasses__(each)))}
 
 
+@contextmanager
+def one_scan() -> Iterator[None]:
+    """Answer all searches for modules and schedulers inside a `with` block from one scan, which takes most of the time of a state."""
+    token = _scanned.set([*map(weakref.ref, instances_of(*_OF_STATES))])
+    try:
+        yield
+    finally:
+        _scanned.reset(token)
+
+
 def instances_of(*classes: type) -> list[Any]:
     """Return all instances of these classes. This avoids `isinstance`, which could run the code of a proxy."""
+    if (scanned := _scanned.get()) is not None and all(issubclass(each, _OF_STATES) for each in classes):
+        return [found for each in scanned if issubclass(type(found := each()), classes)]
     return _scan(starmap(gc.get_objects, [()]), _subclass_ids(classes).__contains__)
 
 

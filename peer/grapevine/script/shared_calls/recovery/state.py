@@ -20,6 +20,7 @@ from grapevine.script.shared_calls.recovery.legacy_groups import legacy_groups
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.constants import check_constant, save
 from grapevine.script.state.generators import random_state, restore_random
+from grapevine.script.state.heap import one_scan
 from grapevine.script.state.optimizer_state import (
     StateError,
     parameters_of,
@@ -47,6 +48,7 @@ class TrainingObjects(NamedTuple):
         return Trained([each for each in self.optimizers if each is not None], self.modules)
 
 
+@one_scan()
 def read_state(training: TrainingObjects, *, is_final: bool) -> dict[str, Any]:
     """Return the training state, without copying its tensors.
 

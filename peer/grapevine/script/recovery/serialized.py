@@ -1,0 +1,54 @@
+"""Locates the values of the tensors in serialized data, such as a best model from `pickle.dumps` or from `torch.save` into memory.
+
+A state has only these values, and a replay puts them into its own bytes. A pickle from another host could run code."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import pickletools
+import re
+import struct
+import zipfile
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from torch.serialization import MAGIC_NUMBER
+
+#: A pickled storage consists of this many pickles, its length, and its values.
+NUM_PICKLES: Final = 5
+_STORAGE: Final = pickle.dumps(MAGIC_NUMBER, protocol=2)
+#: The size of an opcode with its length field.
+_OPCODE_BYTES: Final = {"SHORT_BINBYTES": 2, "BINBYTES": 5, "BINBYTES8": 9}
+
+
+def tensor_ranges(data: bytes) -> list[slice]:
+    """Return where the values of tensors are. The result is empty for an unknown format."""
+    with suppress(ValueError, NotImplementedError, struct.error, zipfile.BadZipFile):
+        if data.startswith(b"PK"):
+            return [*_in_archive(data)]
+        if data.startswith(b'{"', 8) and b'"data_offsets"' in data:  # safetensors
+            return [slice(8 + int.from_bytes(data[:8], "little"), len(data))]
+        if data.startswith(pickle.PROTO):
+            return [*_in_pickle(data)]
+    return []
+
+
+def _in_archive(data: bytes) -> Iterator[slice]:
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        for each in archive.infolist():
+            if each.compress_type == zipfile.ZIP_STORED and re.search(r"/(data|constants)/\d+$", each.filename):
+                # The header has 30 bytes, and ends with the lengths of the two fields that follow it.
+                start = each.header_offset + 30 + sum(struct.unpack_from("<HH", data, each.header_offset + 26))
+                yield slice(start, start + each.file_size)
+
+
+def _in_pickle(data: bytes) -> Iterator[slice]:
+    for opcode, argument, position in pickletools.genops(data):
+        if position and type(argument) is bytes and opcode.name in _OPCODE_BYTES and argument.startswith(_STORAGE):
+            storage, start = io.BytesIO(argument), position + _OPCODE_BYTES[opcode.name]
+            for _ in range(NUM_PICKLES):
+                deque(pickletools.genops(storage), 0)
+            yield slice(start + storage.tell() + 8, start + len(argument))
