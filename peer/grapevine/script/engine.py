@@ -87,6 +87,7 @@ class ScriptContext:
         if self.builds_same_models:
             record_constants()
         self.inventory.accepts_changes = self.request.resumes_changed
+        self.inventory.on_buffer = self.files.confirm_buffer
         self.inventory.begin(copies_frozen=not (self.builds_same_models or self.request.is_gossip))
 
 

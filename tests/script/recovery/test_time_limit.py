@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from grapevine.script.recovery.job_start import JobStart
+from grapevine.script.recovery.skip_clock import SkipClock
 from tests.script.machines import Start
 
 #: A replayed step takes as long as a real one.
@@ -45,6 +46,17 @@ def test_replayed_steps_do_not_count(options: str, code: int, machine: Start, tm
     num_replayed = int(re.findall(r"(?:at|of) step (\d+)", output)[0])
     starts = [*map(float, re.findall(r"^step \S+ \S+ (\S+)", output, re.MULTILINE))]
     assert starts[-1] - starts[0] >= 0.1 * (num_replayed - 4), output
+
+
+@pytest.mark.nightly
+@pytest.mark.scripts
+def test_skipped_steps_do_not_count_for_lightning(monkeypatch: pytest.MonkeyPatch) -> None:
+    timer = pytest.importorskip("lightning.pytorch.callbacks").Timer({"hours": 1})
+    with (clock := SkipClock(lambda: True)).active():
+        timer.on_train_start(None, None)
+        clock.has_trained = True
+        monkeypatch.setattr(SkipClock, "earlier_seconds", 3600.0)
+        assert timer.time_remaining() > 3600
 
 
 def test_a_start_and_its_deadline_move_but_later_sums_do_not() -> None:

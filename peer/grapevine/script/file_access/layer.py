@@ -153,6 +153,10 @@ class FileLayer:
         with paused():
             self._history.expect(described)
 
+    def confirm_buffer(self, data: bytes) -> None:
+        """Learn that weights in memory are those of the run, even if a replay has saved them."""
+        self._buffers.discard(_mark(data))
+
     def unsaved(self) -> list[str]:
         """Return the user's paths of the withheld files."""
         with paused():

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from grapevine.script.recovery.changes import memory_of
 from grapevine.script.recovery.encoding import TensorTable, decode, encode, stored
 from grapevine.script.recovery.references import BUFFERS, UNNAMED, Reference
-from grapevine.script.recovery.serialized import tensor_ranges
+from grapevine.script.recovery.serialized import saved_buffers, tensor_ranges
 
 #: The fingerprints of a baseline cover about this many bytes. Those of the largest arrays consist of evenly spaced blocks.
 HASHED_BYTES, BLOCK_BYTES = 64 << 20, 1 << 14
@@ -91,12 +91,14 @@ def load_arrays(
     tensors: Sequence[Tensor],
     may_overwrite: Callable[[Any], bool],
     adapt: Callable[[Reference, Any], Any],
+    on_buffer: Callable[[bytes], object],
 ) -> tuple[set[int], dict[int, Any]]:
     """Apply the entries. Return the ids of the objects that they cover, and the substitutes for those that can't change in place.
 
     Args:
         may_overwrite: Returns whether an array is certainly no part of a dataset.
         adapt: Takes a saved array, and returns the one that the variable gets.
+        on_buffer: Called with each restored result of `torch.save`.
     """
     done, substitutes = set[int](), dict[int, Any]()
     for each in sorted(references, key=lambda each: -size_of(each.value)):  # a base comes before its views
@@ -108,6 +110,8 @@ def load_arrays(
             new = _write_array(own, adapt(each, decode(content, tensors, torch.device("cpu"))), may_overwrite(own))
         elif kind == "tensors" and type(own) is not numpy.ndarray:
             new = _write_tensors(own, [stored(tensors, entry).numpy().tobytes() for entry in content])
+            for data in () if new is None else saved_buffers(_content(new)):
+                on_buffer(data)
         elif kind == "digest" and content == zlib.crc32(_content(own)):
             new = own
         if new is not None:

@@ -104,11 +104,13 @@ class Inventory:
 
     Attributes:
         accepts_changes: Whether what can't be restored only causes a warning (`--resume-changed`).
+        on_buffer: Called with each result of `torch.save` in memory that has been restored.
         shard: Returns the position of the script's current shard. None if the script gets whole batches, as with the default engine.
     """
 
     def __init__(self) -> None:
         self.accepts_changes = False
+        self.on_buffer: Callable[[bytes], object] = lambda data: None
         self.shard: Callable[[], ShardPosition] | None = None
         self._start, self._has_begun, self._copies_frozen = Baseline(), False, False
         self._data: dict[int, int] = {}  # the signatures of the long containers at the start, by their ids
@@ -448,7 +450,7 @@ class Inventory:
         if not (arrays := arrays_in([*(follow(entries).values() if entries else ()), *references])):
             return []
         touched = self._replay_arrays.changed(arrays, kept | _held(trained))
-        done, substitutes = load_arrays(arrays, entries, state["tensors"], may_overwrite, adapt)
+        done, substitutes = load_arrays(arrays, entries, state["tensors"], may_overwrite, adapt, self.on_buffer)
         done |= {id(each.value) for each in arrays if entries.get(each.path) == ["local", None]}
         left = substitute(substitutes, lambda: self._walk({*state["data"]})[0])
 

@@ -247,7 +247,7 @@ def _roots() -> list[Reference]:
     inner: dict[str, Any] = {}  # the variables of a comprehension belong to its function, as they do since Python 3.12
     for frame in _frames():
         module = str(frame.f_globals.get("__name__"))
-        if not (module.startswith("torch.") or _is_grapevines(frame)):
+        if not (module.startswith(("torch.", "contextlib")) or _is_grapevines(frame)):
             code, is_users = frame.f_code, _are_users(frame.f_globals)
             inner = _variables_of(frame) | inner
             if code.co_name not in COMPREHENSIONS:

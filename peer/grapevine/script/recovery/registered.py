@@ -20,7 +20,7 @@ def register_state(name: str, obj: Stateful | None) -> None:
     """Include an object in checkpoints, and in the state that a late peer copies.
 
     Grapevine finds models, optimizers and the tensors in your variables by itself. Register other state that depends on the training,
-    such as a numpy array or an object of a C extension. After a resume or a late join, `load_state_dict` gets the result of `state_dict`
+    such as the state of a library or of a C extension. After a resume or a late join, `load_state_dict` gets the result of `state_dict`
     from the same step. Grapevine does not search a registered object for tensors, so its `state_dict` can also leave out a large cache.
 
     Register the same names on all peers, before or inside a `grapevine.join` block. A federated site saves these objects only in its own

@@ -46,9 +46,22 @@ def _in_archive(data: bytes) -> Iterator[slice]:
 
 
 def _in_pickle(data: bytes) -> Iterator[slice]:
+    for start, storage in _storages(data):
+        stream = io.BytesIO(storage)
+        for _ in range(NUM_PICKLES):
+            deque(pickletools.genops(stream), 0)
+        yield slice(start + stream.tell() + 8, start + len(storage))
+
+
+def _storages(data: bytes) -> Iterator[tuple[int, bytes]]:
     for opcode, argument, position in pickletools.genops(data):
         if position and type(argument) is bytes and opcode.name in _OPCODE_BYTES and argument.startswith(_STORAGE):
-            storage, start = io.BytesIO(argument), position + _OPCODE_BYTES[opcode.name]
-            for _ in range(NUM_PICKLES):
-                deque(pickletools.genops(storage), 0)
-            yield slice(start + storage.tell() + 8, start + len(argument))
+            yield position + _OPCODE_BYTES[opcode.name], argument
+
+
+def saved_buffers(data: bytes) -> list[bytes]:
+    """Return the results of `torch.save` in serialized data. A pickle has one for each storage."""
+    with suppress(ValueError):
+        if data.startswith(pickle.PROTO):
+            return [storage for _, storage in _storages(data)]
+    return [data]

@@ -46,7 +46,11 @@ class ShardVariables:
                 position,
                 {id(each.value): weakref.ref(each.value) for each in tensors},
                 {id(each): (each, len(elements_of(each))) for each in containers},
-                {each.path: tuple(each.value.shape) for each in tensors if each.is_a(ndarray) or address_of(each.value)},
+                {
+                    each.path: tuple(each.value.shape)
+                    for each in tensors
+                    if each.is_a(ndarray) or address_of(each.value)
+                },
             )
         )
         for step in self._steps[:-4]:  # they would keep their batches alive

@@ -98,12 +98,7 @@ class CommonClock:
         In other threads, in a forward pass and while data are loaded, the peers run different code. There it returns an estimate."""
         seconds = self._read_without_downtime(caller)
         now = seconds + (self._downtime or 0.0)
-        if (
-            self.has_trained
-            or self._downtime is None
-            or not may_start_limit(caller)
-            or schedules(caller)
-        ):
+        if self.has_trained or self._downtime is None or not may_start_limit(caller) or schedules(caller):
             return now  # a schedule spans all jobs
         self._first = seconds
         return JobStart(now, self) if self._job_starts else now
