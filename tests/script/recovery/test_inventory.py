@@ -153,6 +153,12 @@ def test_arrays_per_sample_are_restored_but_another_peer_keeps_its_batch() -> No
     torch.testing.assert_close(execute(*script, saved, shard=3), (expected, (3, 3)))
 
 
+def test_a_large_list_with_one_array_per_sample_gets_its_length_back() -> None:
+    script = "rows = []", "rows += [numpy.full(20_000, float(each[0])) for each in out]", "[each[0] for each in rows]"
+    expected, saved = execute(*script, shard=4)
+    assert execute(*script, saved, shard=3) == expected
+
+
 def test_a_state_supplies_only_the_tensors_of_a_pickle() -> None:
     script = "", "best = pickle.dumps((min if is_replay else max, out.mean()))", "pickle.loads(best)"
     assert execute(*script, execute(*script)[1]) == (min, STEPS)

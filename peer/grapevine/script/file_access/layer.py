@@ -155,7 +155,7 @@ class FileLayer:
 
     def confirm_buffer(self, data: bytes) -> None:
         """Learn that weights in memory are those of the run, even if a replay has saved them."""
-        self._buffers.discard(_mark(data))
+        self._operations.confirm_buffer(data)
 
     def unsaved(self) -> list[str]:
         """Return the user's paths of the withheld files."""

@@ -52,6 +52,9 @@ class Operations(FilePolicy):
                 descriptors.append(file.fileno())
         return disk.OpenFiles(descriptors)
 
+    def confirm_buffer(self, data: bytes) -> None:
+        self._buffers.discard(_mark(data))
+
     def delete_copied_buffers(self) -> Iterator[Path]:
         """Delete and yield the files into which the script has copied stale weights from memory."""
         sizes = {size for size, _ in self._buffers}

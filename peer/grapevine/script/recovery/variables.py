@@ -167,9 +167,9 @@ def describe_containers(
     containers: Iterable[Reference], variables: Sequence[Variable], unchanged: Container[int], table: TensorTable
 ) -> dict[str, str]:
     """Return the content of those containers that have only plain values and shared tensors, by their paths."""
-    own = [(resolved(each.reference.value), each.tensor) for each in variables]
-    local = {memory_of(found) for found, tensor in own if found is not None and tensor is None}
-    changed = {memory_of(tensor) for _, tensor in own if tensor is not None and memory_of(tensor) not in unchanged}
+    own = (resolved(each.reference.value) for each in variables if each.tensor is None)
+    local = {memory_of(found) for found in own if found is not None}
+    changed = {memory for memory in map(memory_of, table.tensors) if memory not in unchanged}  # also those of arrays
     described: dict[str, str] = {}
     for each in containers:
         if len(elements_of(each.value)) > MAX_ELEMENTS or any(
