@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.launch.addresses import free_address
-from grapevine.launch.local import processes as copies
+from grapevine.launch.local import worker_warnings
 
 #: Runs the command until it starts its first script, and prints the modules that it has imported.
 UNTIL_FIRST_SCRIPT = """
@@ -42,9 +42,11 @@ def test_the_scripts_start_before_the_slow_imports(tmp_path: Path, options: str)
 
 def test_the_end_does_not_wait_for_a_warning_of_the_first_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     notices: list[str] = []
-    monkeypatch.setattr(copies, "SAME_WARNING_SECONDS", 3600.0)
-    monkeypatch.setattr(copies, "print_notice", notices.append)
-    warnings = copies.Warnings(tmp_path / "warnings")
-    warnings.see(1, b"train.py:3: UserWarning: late")
+    monkeypatch.setattr(worker_warnings, "SAME_WARNING_SECONDS", 3600.0)
+    monkeypatch.setattr(worker_warnings, "print_notice", notices.append)
+    warnings = worker_warnings.Warnings(tmp_path)
+    warnings.path_of(0).write_text('"common"\n')
+    warnings.path_of(1).write_text('"common"\n"late"\n')
+    warnings.see(1)
     warnings.finish()
     assert notices == ["process 1 warns: late"]

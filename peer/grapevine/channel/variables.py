@@ -12,7 +12,7 @@ CORES: Final = "GRAPEVINE_CORES"
 STARTED: Final = "GRAPEVINE_STARTED"
 #: A folder for a script's temporary files.
 FILES: Final = "GRAPEVINE_FILES"
-#: A file to which the first script adds its warnings, so that those of the others are not repeated.
+#: A file to which a script adds each warning as a line of JSON, so that the launcher can show it once.
 WARNINGS: Final = "GRAPEVINE_WARNINGS"
 #: The folder of a script that must not write results (launch/folders/private_copy.py).
 PRIVATE: Final = "GRAPEVINE_PRIVATE"

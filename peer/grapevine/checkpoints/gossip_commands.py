@@ -1,4 +1,4 @@
-"""Records the command and the source files to which the checkpoints of a gossip script belong: FOLDER/command-HASH.json.
+"""Records the command and the source files to which the checkpoints of a gossip script belong: FOLDER/script-command-HASH.json.
 
 Sites that share a folder can have different commands, so each command has a file. These files are never sent to another peer."""
 
@@ -26,15 +26,15 @@ class Command(NamedTuple):
 def record_command(folder: Path, command: Command, *, is_only: bool) -> None:
     """Write the file of a command. If it `is_only` one of its run, delete the others. Raises OSError."""
     path, data = _path(folder, command.words), json.dumps(command._asdict()).encode()
-    write_whole(path, folder / f"command-{secrets.token_hex(8)}.partial", memoryview(data))
+    write_whole(path, folder / f"script-command-{secrets.token_hex(8)}.partial", memoryview(data))
     if is_only:
-        for other in set(folder.glob("command-*.json")) - {path}:
+        for other in set(folder.glob("script-command-*.json")) - {path}:
             other.unlink(missing_ok=True)
 
 
 def recorded_command(folder: Path, words: Sequence[str]) -> Command | None:
     """Return the record with these words, or else any other. Folders of version 0.3 and earlier have none."""
-    for path in (_path(folder, words), *folder.glob("command-*.json")):
+    for path in (_path(folder, words), *folder.glob("script-command-*.json")):
         with suppress(OSError, ValueError, LookupError, TypeError):
             found = json.loads(path.read_bytes())
             return Command([*map(str, found["words"])], dict(found["sources"]))
@@ -43,4 +43,4 @@ def recorded_command(folder: Path, words: Sequence[str]) -> Command | None:
 
 def _path(folder: Path, words: Sequence[str]) -> Path:
     text = json.dumps([*map(os.path.normpath, words)])
-    return folder / f"command-{zlib.crc32(text.encode()):08x}.json"
+    return folder / f"script-command-{zlib.crc32(text.encode()):08x}.json"

@@ -40,7 +40,7 @@ MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"
 #: This file names the checkpoint that was the newest when a script with a time limit ended by itself.
-JOB_END: Final = "job-end.txt"
+JOB_END: Final = "script-job-end.txt"
 LOG_SUFFIX: Final = ".ckptlog"
 #: The folder keeps this number of checkpoints, so that a damaged file does not lose the training.
 KEPT: Final = 2

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import builtins
 import gc
+import json
 import os
 import runpy
 import shutil
@@ -160,8 +161,8 @@ def _record_warnings(path: str) -> None:
     show = warnings.showwarning
 
     def record(message: Warning | str) -> None:
-        with suppress(OSError), open(path, "a", errors="replace") as file:
-            print(message, file=file)
+        with paused(), suppress(OSError), open(path, "a") as file:
+            print(json.dumps(str(message)), file=file)
 
     def record_and_show(message: Warning | str, *rest: Any, **options: Any) -> None:
         record(message)

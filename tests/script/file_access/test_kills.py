@@ -15,6 +15,7 @@ import pytest
 import torch
 
 from grapevine.checkpoints.script_checkpoints import files_in
+from grapevine.script.file_access.paths import OWN_NAMES
 from tests.script.file_access import writers
 from tests.script.machines import Start, machines
 
@@ -30,6 +31,7 @@ ENGINES: Final = {
     "loader": "--local 1 --split loader",
     "ring": "--local 2 --algorithm ring-all-reduce --closing barrier",
     "federated": "--local 2 --partition own",
+    "dpsgd": "--local 2 --algorithm dpsgd",
 }
 PAUSE: Final = 0.04
 
@@ -86,4 +88,5 @@ def test_no_finished_file_is_lost_or_changed(
     torch.testing.assert_close(
         results_in(home / "out"), expected, rtol=1e-4, atol=1e-4, msg=lambda text: f"{output}\n{text}"
     )
+    assert all(OWN_NAMES.fullmatch(each.name) for each in home.glob("saved/[!.]*"))
     assert not re.search("not written|outside this run", output)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.checkpoints.gossip_commands import Command, record_command
+from grapevine.checkpoints.script_checkpoints import JOB_END
 from grapevine.script.file_access.paths import Results
 from tests.script.file_access.peers import Peer, contents
 
@@ -64,6 +66,8 @@ def test_a_rotated_log_keeps_its_rows(has_time_stamp: bool) -> None:
 
 def test_the_records_beside_the_checkpoints_are_no_results_of_the_script(tmp_path: Path) -> None:
     results = Results("saved")
-    assert tmp_path / "saved/command-052c0ebc.json" not in results
+    (tmp_path / "saved").mkdir()
+    record_command(tmp_path / "saved", Command(["train.py"], {}), is_only=True)
+    assert next(tmp_path.glob("saved/*")) not in results
     assert tmp_path / "saved/command-line.json" in results
-    assert tmp_path / "saved/job-end.txt" not in results
+    assert tmp_path / "saved" / JOB_END not in results

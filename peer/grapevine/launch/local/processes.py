@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +39,7 @@ from grapevine.launch.local.inputs import CHUNKS, PipedInput, mark_input, named_
 from grapevine.launch.local.resuming import drop_site_seed, with_site_seed
 from grapevine.launch.local.terminals import hidden_terminal
 from grapevine.launch.local.torchrun import torchrun_variables
+from grapevine.launch.local.worker_warnings import Warnings
 from grapevine.launch.sessions.listener import ScriptListener
 from grapevine.options.request import ClusterRequest
 from grapevine.system.event_loop import Signals, handling
@@ -78,10 +77,6 @@ RANKS: Final = (
     ),
     *(f"{mpi}_COMM_WORLD_{name}" for mpi in ("OMPI", "MV2") for name in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")),
 )
-#: A warning of Grapevine or of Python, and its text.
-WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
-#: Delay before another worker's warning is shown. It is suppressed if the first worker emits it too.
-SAME_WARNING_SECONDS: Final = 1.0
 #: How often a peer that has not joined yet checks whether the run has ended without it.
 TOO_LATE_SECONDS: Final = 1.0
 RESTART_WITH_LOADING: Final = (
@@ -148,7 +143,7 @@ async def _run_workers(
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
-        warnings = Warnings(Path(files, "warnings"))
+        warnings = Warnings(Path(files))
         # Counting the GPUs can need torch. A single worker gets all of them, so it does not wait for that.
         gpus = find_gpus() if request.num_loops > 1 else Gpus()
         _print_notices(request, gpus.notice(request.num_loops))
@@ -163,7 +158,7 @@ async def _run_workers(
             command = _command(number, request, ["module" if is_module else "path", *own])
             variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
             variables |= torchrun_variables(trusts_network=request.trusts_network) if request.torchrun else {}
-            variables |= {} if number else {WARNINGS: str(warnings.path)}
+            variables |= {WARNINGS: str(warnings.path_of(number))}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
             variables |= {PRIVATE: str(place.folder)} if place else {}
             folder = place.cwd if place else None
@@ -364,36 +359,6 @@ def _resources(number: int, num_workers: int) -> Mapping[str, str]:
     return found
 
 
-class Warnings:
-    """Prints warnings from the other workers once each, unless the first worker emitted them too.
-
-    Args:
-        path: The file with the first worker's warnings.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._timers: dict[str, threading.Thread] = {}
-        self._has_ended = threading.Event()
-
-    def see(self, number: int, output: bytes) -> None:
-        for text in WARNING.findall(output.decode(errors="replace")):
-            if text not in self._timers and len(self._timers) < LAST_LINES:
-                timer = self._timers[text] = threading.Thread(target=self._show, args=(number, text))
-                timer.start()
-
-    def _show(self, number: int, text: str) -> None:
-        self._has_ended.wait(SAME_WARNING_SECONDS)
-        if not self.path.exists() or text not in self.path.read_text(errors="replace"):
-            print_notice(f"process {number} warns: {text}")
-
-    def finish(self) -> None:
-        """Show the remaining warnings at once, because the first worker has ended."""
-        self._has_ended.set()
-        for timer in list(self._timers.values()):
-            timer.join()
-
-
 class Worker:
     """A process that runs the script. Its output goes to the terminal or is captured.
 
@@ -419,7 +384,7 @@ class Worker:
         is_shown: bool,
         receipts: Receipts,
     ) -> None:
-        self.on_output: Callable[[bytes], object] = lambda data: None
+        self.on_output: Callable[[], object] = lambda: None
         self._first = first
         self._number = number
         self._log = log
@@ -455,7 +420,7 @@ class Worker:
                 while data := os.read(output.fileno(), LAST_BYTES):
                     self._last = (self._last + data)[-LAST_BYTES:]
                     self._save(data)
-                    self.on_output(data)
+                    self.on_output()
             code = self._process.wait()
         if self.has_failed and not self._is_repeated():
             lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]

@@ -26,6 +26,8 @@ class Conflicts:
             return
         disk.put(path, aside := disk.backup_name(path))
         self._aside[path] = aside
+        if self._history.journal:
+            self._history.journal.add("set aside", path, aside.name)
         self._withheld.cover(aside, None)
         name = self._history.name
         print_warning(
@@ -45,10 +47,15 @@ class Conflicts:
             print_warning(f"{self._history.name(aside)} has files that were changed outside this run")
 
     def restore(self) -> None:
-        """Give the foreign files their names back."""
-        history = self._history
+        """Give the foreign files their names back, also those that a killed process has set aside."""
+        history, journal = self._history, self._history.journal
+        for path, aside in [*journal.aside.items()] if journal else ():
+            if not history.is_foreign(path):
+                self._aside.setdefault(path, aside)
         while self._aside:
             path, aside = self._aside.popitem()
+            if journal:
+                journal.add("set aside", path)
             with suppress(OSError):
                 if not os.path.lexists(path) or _digest(path) == _digest(aside):
                     aside.replace(path)

@@ -17,7 +17,7 @@ from grapevine.script.file_access.earlier_files import EarlierFiles
 from grapevine.script.file_access.functions import MAX_DATABASE_BYTES
 from grapevine.script.file_access.journal import FileJournal
 from grapevine.script.file_access.log_labels import LogLabels
-from grapevine.script.file_access.paths import CHECKPOINTS, MODELS, Results, is_inside
+from grapevine.script.file_access.paths import CHECKPOINTS, MODELS, Results, is_inside, paths_in_source
 from grapevine.script.file_access.policy import REPLACING, Write
 from grapevine.script.file_access.survey import Survey, named_paths, survey
 from grapevine.system.own_process import print_warning
@@ -51,6 +51,8 @@ class History:
 
     def __init__(self, results: Results, words: Sequence[str], calls: Callable[[], int]) -> None:
         self.results, self._named = results, named_paths(words)
+        self._script = os.path.abspath(words[0]) if words else ""
+        self._requested: set[Path] = set()
         self.journal: FileJournal | None = None
         self.is_recording = self.has_trained = False
         self.labels = EarlierFiles(calls, results.home)
@@ -134,6 +136,17 @@ class History:
         known = (self.journal.written | self.journal.created) if self.journal and self.last_step else ()
         late = {each.parent for each in known if disk.modification_time(each) >= self.trained_at}
         return survey({*self._named, *self._folders, *late}, self.results, self.trained_at)
+
+    def fixed_folders(self) -> set[Path]:
+        """Return the folders outside the working folder that the script names in its source, or has tried to create."""
+        named = {each if os.path.isdir(each) else each.parent for each in paths_in_source(self._script)}
+        folders = map(os.path.realpath, named | self._requested | (self.journal.requested if self.journal else set()))
+        home = self.results.home
+        return {
+            each
+            for each in map(Path, filter(os.path.isdir, folders))
+            if each in self.results and not (is_inside(each, home) or is_inside(home, each))
+        }
 
     def inputs_among(self, words: Sequence[str]) -> set[str]:
         """Return the arguments with an absolute path that had contents when the run began, and has not changed since."""
@@ -220,6 +233,14 @@ class History:
             self._saving.add(path)
         else:
             self._saving.discard(path)
+
+    def see_folder(self, path: Path) -> None:
+        """Record a folder that the script tries to create. Native code may write there, even if it exists already."""
+        is_known = is_inside(path, self.results.home) or not self._requested.isdisjoint((path, *path.parents))
+        if not is_known and path in self.results and len(self._requested) < MAX_EARLY_PATHS:
+            self._requested.add(path)
+            if self.journal and self.is_recording:
+                self.journal.add("requested", path)
 
     def see_log(self, path: Path, label: str, *, is_published: bool) -> None:
         self.logs.put(path, label)

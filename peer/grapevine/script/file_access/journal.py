@@ -27,7 +27,20 @@ from grapevine.system.own_process import print_warning
 #: "created": the path did not exist when the run began. "found": it existed, with this size. "backed up": its first version is kept.
 #: "saving", "saved": the script begins or has finished it. "outdated": a replay has withheld a newer version. "incomplete": a replay
 #: has created this folder, but withheld its files. "training": the first step begins. "log": a log has this path now.
-Event = Literal["created", "found", "backed up", "saving", "saved", "outdated", "incomplete", "training", "log"]
+#: "requested": the script has tried to create this folder. "set aside": a foreign file has another name for now, or no longer.
+Event = Literal[
+    "created",
+    "found",
+    "backed up",
+    "saving",
+    "saved",
+    "outdated",
+    "incomplete",
+    "training",
+    "log",
+    "requested",
+    "set aside",
+]
 EVENTS: Final = "events.jsonl"
 START: Final = "start.json"
 BEAT_SECONDS: Final = 0.25
@@ -44,6 +57,8 @@ class FileJournal:
         created: The paths that the patched functions have created.
         backups: The first version of each path that the script has read at its start and changed later.
         incomplete: The folders that lack the files of a replay.
+        requested: The folders outside the working folder that the script has tried to create.
+        aside: Where the foreign files are whose names the script uses.
         written: The files that the patched functions have written.
         saved: The label (earlier_files.py) and the time of each finished file.
         outdated: The time of each file of which a newer version was withheld.
@@ -59,6 +74,8 @@ class FileJournal:
         self.created: set[Path] = set()
         self.backups: dict[Path, Path] = {}
         self.incomplete: set[Path] = set()
+        self.requested: set[Path] = set()
+        self.aside: dict[Path, Path] = {}
         self.written: set[Path] = set()
         self.saved: dict[Path, tuple[str, int]] = {}
         self.outdated: dict[Path, int] = {}
@@ -212,6 +229,12 @@ class FileJournal:
                 self.created.add(path)
             case "incomplete":
                 self.incomplete.add(path)
+            case "requested":
+                self.requested.add(path)
+            case "set aside" if detail:
+                self.aside[path] = path.with_name(str(detail))
+            case "set aside":
+                self.aside.pop(path, None)
             case "found":
                 self._sizes[path] = int(detail)
             case "backed up":

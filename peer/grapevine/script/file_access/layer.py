@@ -27,7 +27,7 @@ from grapevine.script.file_access.policy import FilePolicy, paused
 from grapevine.script.file_access.publishing import Publication
 from grapevine.script.file_access.redirection import Redirection
 from grapevine.script.file_access.replay import Replay
-from grapevine.script.file_access.reports import place_of_model, report_unsaved
+from grapevine.script.file_access.reports import place_of_model, report_unsaved, report_unverified
 from grapevine.script.file_access.runs import Run
 from grapevine.script.file_access.scratch import Scratch
 from grapevine.script.file_access.stage import ScriptPosition, Workplace
@@ -67,6 +67,7 @@ class FileLayer:
         self.replay: Replay | None = None
         self.run: Run | None = None
         self._operations = Operations(self, workplace, history, self._withheld, self._conflicts, self._scratch)
+        self._reported: set[str] = set()
         self._incomplete: set[Path] = set()
         self._unsaved: list[str] | None = None  # set at the end
         self._pid, self._thread, self._lock = os.getpid(), threading.get_ident(), threading.RLock()
@@ -264,11 +265,17 @@ class FileLayer:
             replay.adopt(open_files, is_covered=is_covered)
         if self.has_own_results and not history.last_step:
             replay.stale.clear()
+        if was_stale and not self._redirection:
+            replay.escapes.report()
+            names = {*map(history.name, replay.unverified())} - self._reported
+            self._reported |= names
+            report_unverified(sorted(names))
 
     def _publish(self, replay: Replay) -> None:
         history = self._history
         if history.journal is None and self.run is not None and not self._redirection:
             history.journal = self.run.empty_journal(history, self._workplace.words)
+        replay.escapes.discard()
         publication = Publication(replay, self._withheld, self._conflicts, self._operations.flushed())
         publication.run()
         for path, label in [*history.logs.labels.items()]:

@@ -221,6 +221,7 @@ class Operations(FilePolicy):
         with self._stage.for_change() as policy:
             if not os.path.lexists(place := policy.place(path)):
                 self._record(place, None)
+            self._history.see_folder(original(place))
             try:
                 policy.make_folder(call, path)
             except FileExistsError:

@@ -23,8 +23,8 @@ CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
 CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 #: These and the suffixes of exported models.
 MODELS: Final = (*CHECKPOINTS, ".pt2", ".onnx", ".ts", ".jit", ".torchscript")
-#: What Grapevine writes into the folder of `--checkpoint`. The script may write there too.
-OWN_NAMES: Final = re.compile(r"script-.*|peer-\d+|phase-\d+|command-[0-9a-f]{8}\.json|job-end\.txt|.*\.ckptlog")
+#: The script may also write into the folder of `--checkpoint`. So Grapevine's files there must have this prefix, or be in these folders.
+OWN_NAMES: Final = re.compile(r"script-.*|(peer|phase)-\d+")
 #: Each entry of these folders belongs to another program.
 COMMON_NAMES: Final = (".cache", ".local", "share", "shm")
 MAX_CLAIMED: Final = 10_000
@@ -110,6 +110,11 @@ def place_of(path: Any) -> Path:
     """Return a file's absolute path, with the symlinks in its parent folders resolved."""
     path = absolute_path(path)
     return Path(os.path.realpath(path.parent), path.name)
+
+
+def paths_in_source(script: str) -> set[Path]:
+    """Return the absolute paths with which the string literals of a script begin."""
+    return {Path(os.path.expanduser(each)) for each in re.findall(r"""["'](~?/\w[^"'{%*\n\0]*)""", _source(script))}
 
 
 def _is_named(path: Path) -> bool:

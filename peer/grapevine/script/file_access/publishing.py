@@ -6,7 +6,9 @@ open files stay valid, also in native code and in child processes.
 
 from __future__ import annotations
 
+import io
 import os
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
@@ -164,14 +166,20 @@ class Publication:
 
     def _append(self, place: Path, entry: Path) -> None:
         """Add the new rows to a log that has other writers."""
-        copy = self._replay.copies.get(place)
-        with entry.open("rb") as file:
-            file.seek(copy.size if copy and place not in self._replay.known_rows else 0)
-            rows = file.readlines()[self._replay.known_rows.get(place, 0) :]
+        replay, data = self._replay, entry.read_bytes()
+        copied = data[: copy.size].count(b"\n") if (copy := replay.copies.get(place)) else 0
+        first, rows = replay.known_rows.get(place, copied), io.BytesIO(data).readlines()
+        if copy and place not in replay.known_rows:  # the copy may end inside a row
+            rows[first:] = io.BytesIO(data[copy.size :])
         with place.open("a+b") as file:
             file.seek(0)
-            known = {*file} if self._history.last_step and not self._replay.is_later else ()
-            file.writelines(row for row in rows if row not in known)
+            # The interrupted run may have written some of the new rows in its last step.
+            unmatched = Counter(file if self._history.last_step and not replay.is_later else ())
+            unmatched.subtract(rows[0 if place in replay.rewound else copied : first])
+            for row in rows[first:]:
+                unmatched[row] -= 1
+                if unmatched[row] < 0:
+                    file.write(row)
 
     def _keep_replaced(self, place: Path, entry: Path) -> None:
         """Keep a database or a log of the interrupted run, if its rows could not be carried over."""

@@ -25,6 +25,7 @@ from grapevine.script.file_access.paths import MODELS, absolute_path
 from grapevine.script.file_access.policy import REPLACING, Call, Read
 from grapevine.script.file_access.survey import Survey
 from grapevine.system.mirror import in_mirror, original
+from grapevine.system.own_process import print_notice
 
 #: Files are copied up to this total size. The others are references.
 MAX_BYTES = 64 << 20
@@ -58,7 +59,7 @@ class Replay(Overlay):
         self._valid: set[disk.Version | None] = set()
         self.rewound: set[Path] = set()
         self._room = MAX_BYTES
-        self._escapes: Escapes | None = None
+        self.escapes = Escapes(history, root.with_name("earlier"))
         here = Path.cwd()
         self._outer = None if here == original(here) else here.parents[len(original(here).parts) - 2]
 
@@ -66,12 +67,16 @@ class Replay(Overlay):
         """Describe a replay before its first step, for a child process that continues it."""
         versions = [[*each.items()] for each in (self.shown, self.copies)]
         places = [[*each] for each in (self.hidden, self.removed, self.rewound, self.made)]
-        return json.dumps([self.root, self._outer, self.began_at, [*self.modes.items()], versions, places], default=str)
+        return json.dumps(
+            [self.root, self.escapes.folder, self._outer, self.began_at, [*self.modes.items()], versions, places],
+            default=str,
+        )
 
     @classmethod
     def from_json(cls, text: str, history: History) -> Replay:
-        root, base, began_at, modes, versions, places = json.loads(text)
+        root, earlier, base, began_at, modes, versions, places = json.loads(text)
         replay = cls(Path(root), history, is_later=False)
+        replay.escapes.folder = Path(earlier)
         replay._outer, replay.began_at, replay.modes = base and Path(base), began_at, dict(modes)
         replay.shown, replay.copies = (
             {Path(name): version and disk.Version(*version) for name, version in each} for each in versions
@@ -86,6 +91,8 @@ class Replay(Overlay):
         history = self.history
         if rewinds and history.journal and self._outer is None:
             history.journal.remove_empty_folders()
+            self.escapes.folder = history.journal.folder / "earlier"
+            self.escapes.report()  # of a replay that was killed
         found = history.survey()
         added = history.added_paths(found) if rewinds else set()
         found = _likely_outputs(found, history)
@@ -103,7 +110,7 @@ class Replay(Overlay):
         if self._outer is None:
             is_covered = rewinds and history.results.is_near(history.results.home)
             self.has_real_paths = is_covered and not has_other_writers(history, found)
-            self._escapes = Escapes(history, found, self.root.with_name("earlier"))
+            self.escapes.watch(found, is_restart=rewinds)
 
     def _places(self, path: Path) -> list[Path]:
         """Return the places of one of the user's paths. A process that is not the writer also has it in the launcher's private copy."""
@@ -221,8 +228,21 @@ class Replay(Overlay):
             if version.inode in self.streams or not self.is_log(place, version, open_files):
                 self.stale.add(version)
         self.streams.clear()
-        if self._escapes is not None:
-            self._escapes.report(self.history, open_files)
+
+    def unverified(self) -> Iterator[Path]:
+        """Yield the binary files of stale steps that will be published, although the interrupted run has no version to replace them."""
+        history, settled = self.history, self._valid | self.stale | {*self.copies.values()}
+        for place, entry, version in self.changes():
+            if (
+                version in settled
+                or place not in history.results
+                or not disk.is_binary(entry)
+                or logs.is_database(entry)
+            ):
+                continue
+            events = filter(logs.is_event_file, place.parent.glob("*"))
+            if not (logs.is_event_file(place) and any(map(history.is_earlier, events))):
+                yield place
 
     def capture(self, stream: Any, name: Any) -> None:
         """Withhold an open file into which the script saves stale weights, also if it was opened before the replay."""
@@ -316,13 +336,15 @@ class Replay(Overlay):
             start = journal.size_at_start(path) if journal and self.history.last_step else None
             replayed = earlier if start is None else old[: min(start, copy.size)] + old[copy.size :]
             replayed = old if may_be_whole and len(old) == copy.size else replayed
+            if start is None and len(old) > copy.size and self._outer is None:
+                print_notice(f"{self.history.name(path)} may repeat the rows that were written after the checkpoint")
         self.rewound.add(place)
         new = replayed if disk.is_binary(entry) else logs.with_earlier_rows(replayed, earlier)
         if may_be_whole and replayed.count(b"\n") == earlier.count(b"\n"):
             new = earlier
         logs.rewrite(entry, old, new, open_files.of(entry))
         self.shown[place] = disk.version_of(place)
-        self._accept(entry)
+        self._accept(entry, not disk.is_binary(entry) or earlier.startswith(new))
         if may_be_whole and earlier.startswith(new[: new.rfind(b"\n") + 1]):
             self.superseded.add(disk.version_of(entry))
 

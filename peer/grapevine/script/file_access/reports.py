@@ -7,6 +7,7 @@ from pathlib import Path
 
 from grapevine.channel.events import FilesNotWritten, emit
 from grapevine.system.mirror import original
+from grapevine.system.own_process import print_notice
 
 
 def report_unsaved(files: Mapping[str, bool]) -> None:
@@ -14,6 +15,11 @@ def report_unsaved(files: Mapping[str, bool]) -> None:
     for exists in (False, True):
         if names := [name for name in files if files[name] == exists]:
             emit(FilesNotWritten(names, are_outdated=exists))
+
+
+def report_unverified(names: Sequence[str]) -> None:
+    if names:
+        print_notice(f"these files have data from replayed steps, which can differ from the run's: {', '.join(names)}")
 
 
 def place_of_model(written: Sequence[Path], home: Path) -> Path | None:
