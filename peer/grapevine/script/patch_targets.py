@@ -113,6 +113,7 @@ GROUPS: Final = (
         Targets("torch", "save load"),
         Targets("torch.jit", "save load"),
         Targets("torch.jit:RecursiveScriptModule", "save"),
+        Targets("torch.jit:ScriptModule", "save"),
         Targets("torch.export", "save load"),
         Targets("safetensors", "safe_open"),
         Targets("safetensors.torch", "save_file serialize_file load_file safe_open"),

@@ -31,7 +31,7 @@ ENGINES: Final = {
     "loader": "--local 1 --split loader",
     "ring": "--local 2 --algorithm ring-all-reduce --closing barrier",
     "federated": "--local 2 --partition own",
-    "dpsgd": "--local 2 --algorithm dpsgd",
+    "dpsgd": "--local 2 --algorithm dpsgd --closing barrier --weighting peers",
 }
 PAUSE: Final = 0.04
 

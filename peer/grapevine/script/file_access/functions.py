@@ -158,6 +158,7 @@ TRANSLATIONS: Final = (
     Translation(torch, "save", _save, "obj f"),
     Translation(torch.jit, "save", _save, "m f"),
     Translation(getattr(torch.jit, "RecursiveScriptModule", None), "save", _save, "self f"),
+    Translation(getattr(torch.jit, "ScriptModule", None), "save", _save, "self f"),  # of traced modules
     Translation(torch.export, "save", _save, "ep f"),
     *(Translation(owner, "load", _load, "f") for owner in (torch, torch.jit, torch.export)),
     # A program can import `save_file` and `load_file` before it joins. They call `serialize_file` and `safe_open`.
