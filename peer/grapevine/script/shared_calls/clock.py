@@ -118,6 +118,7 @@ class CommonClock:
         while self._job_starts and position >= self._job_starts[0] and self._first is not None:
             del self._job_starts[0]
             self.earlier_seconds = self._last - self._first
+            self._largest_offset = -math.inf  # otherwise a replay that was slower than the run would count
         if position != self._position:
             self._position = position
             self._counts = Counter()
