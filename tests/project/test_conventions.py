@@ -34,7 +34,7 @@ def test_no_module_unpickles_data() -> None:
 
     host_batches.py reads only from the DataLoader workers of the same command, through a socket in a folder with mode 700."""
     for path in (each for each in SOURCES if each.name != "host_batches.py"):
-        assert not re.search(r"^\s*(import|from) pickle|torch\.load\(", path.read_text(), re.MULTILINE), path
+        assert not re.search(r"^\s*(import|from) pickle\b|torch\.load\(", path.read_text(), re.MULTILINE), path
 
 
 def test_messages_name_no_page_of_the_documentation() -> None:

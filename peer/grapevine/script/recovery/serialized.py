@@ -5,7 +5,6 @@ A state has only these values, and a replay puts them into its own bytes. A pick
 from __future__ import annotations
 
 import io
-import pickle
 import pickletools
 import re
 import struct
@@ -19,7 +18,9 @@ from torch.serialization import MAGIC_NUMBER
 
 #: A pickled storage consists of this many pickles, its length, and its values.
 NUM_PICKLES: Final = 5
-_STORAGE: Final = pickle.dumps(MAGIC_NUMBER, protocol=2)
+#: The first bytes of a pickle, and those of a pickled storage.
+_PICKLE: Final = b"\x80"
+_STORAGE: Final = _PICKLE + b"\x02\x8a\x0a" + MAGIC_NUMBER.to_bytes(10, "little")
 #: The size of an opcode with its length field.
 _OPCODE_BYTES: Final = {"SHORT_BINBYTES": 2, "BINBYTES": 5, "BINBYTES8": 9}
 
@@ -31,7 +32,7 @@ def tensor_ranges(data: bytes) -> list[slice]:
             return [*_in_archive(data)]
         if data.startswith(b'{"', 8) and b'"data_offsets"' in data:  # safetensors
             return [slice(8 + int.from_bytes(data[:8], "little"), len(data))]
-        if data.startswith(pickle.PROTO):
+        if data.startswith(_PICKLE):
             return [*_in_pickle(data)]
     return []
 
@@ -62,6 +63,6 @@ def _storages(data: bytes) -> Iterator[tuple[int, bytes]]:
 def saved_buffers(data: bytes) -> list[bytes]:
     """Return the results of `torch.save` in serialized data. A pickle has one for each storage."""
     with suppress(ValueError):
-        if data.startswith(pickle.PROTO):
+        if data.startswith(_PICKLE):
             return [storage for _, storage in _storages(data)]
     return [data]
