@@ -83,6 +83,8 @@ class ScriptContext:
 
     def begin_training(self) -> None:
         """Prepare the first step. Each engine calls this."""
+        if self.skip_clock is not None:
+            self.skip_clock.begin_training()
         self.files.begin_training()
         if self.builds_same_models:
             record_constants()

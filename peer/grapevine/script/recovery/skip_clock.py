@@ -38,6 +38,10 @@ class SkipClock:
             patches.enter_context(hooked(AFTER_STEP, self._after_step))
             yield
 
+    def begin_training(self) -> None:
+        """Count the first step as skipped, because it waits for the other peers and for the checkpoint."""
+        self._since = self._since or time.monotonic()
+
     def read(self, caller: FrameType) -> float:
         """Return the time for `grapevine.clock`."""
         return self._reading(time.time(), caller)
