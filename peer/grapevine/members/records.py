@@ -19,6 +19,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
 
@@ -49,6 +50,7 @@ _urgent_fields = attrgetter(
         "extra_links",
         "is_copying",
         "stalled_edges",
+        "anomaly",
         "loop.speed",
         "loop.is_skipping",
         "loop.num_ended",
@@ -133,6 +135,8 @@ class Member(NamedTuple):
     is_copying: bool = False
     is_complete: bool = False
     stalled_edges: tuple[int, ...] = ()
+    anomaly: Anomaly | None = None
+    update_size: float = 0.0
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -143,6 +147,10 @@ class Member(NamedTuple):
     @property
     def has_left(self) -> bool:
         return self.state > State.TRAINING
+
+    @property
+    def is_quarantined(self) -> bool:
+        return self.anomaly is not None and self.anomaly.is_quarantined
 
     def with_age(self, seconds: float) -> Member:
         """Return a copy with another `age_seconds`. This runs for every record on every link, and is faster than `_replace`."""
@@ -203,6 +211,8 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "checkpoints": len(member.checkpoints) <= MAX_CHECKPOINTS
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
         "stalled_edges": len(member.stalled_edges) <= MAX_BROKEN_LINKS,
+        "anomaly": member.anomaly is None or member.anomaly.is_valid(num_slots),
+        "update_size": member.update_size >= 0,
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
         "loop": member.loop is NO_LOOP or member.loop.is_valid,
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from grapevine.members.absence import Absence
+from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
 from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
@@ -95,6 +96,8 @@ def _encode(member: Member) -> wire.Member:
         is_copying=member.is_copying,
         is_complete=member.is_complete,
         stalled_edges=member.stalled_edges,
+        anomaly=None if member.anomaly is None else _encode_anomaly(member.anomaly),
+        update_size=member.update_size,
         proposal=wire.Proposal(**member.proposal._asdict()),
         loop=None if member.loop == NO_LOOP else wire.LoopProgress(**member.loop._asdict()),
         checksums=member.checksums,
@@ -127,11 +130,21 @@ def _decode(member: wire.Member) -> Member:
         is_copying=member.is_copying,
         is_complete=member.is_complete,
         stalled_edges=tuple(member.stalled_edges),
+        anomaly=_decode_anomaly(member.slot, member.anomaly) if member.HasField("anomaly") else None,
+        update_size=member.update_size,
         proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
         loop=_decode_loop(member.loop) if member.HasField("loop") else NO_LOOP,
         checksums=tuple(member.checksums),
         digest=_decode_digest(member.digest),
     )
+
+
+def _encode_anomaly(anomaly: Anomaly) -> wire.Anomaly:
+    return wire.Anomaly(reason=anomaly.reason, ratio=anomaly.ratio, since=anomaly.since, opponents=anomaly.opponents)
+
+
+def _decode_anomaly(peer: int, message: wire.Anomaly) -> Anomaly:
+    return Anomaly(peer, message.reason, message.ratio, message.since, tuple(message.opponents))
 
 
 def _decode_loop(message: wire.LoopProgress) -> LoopProgress:

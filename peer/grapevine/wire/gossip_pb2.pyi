@@ -1045,6 +1045,8 @@ class Member(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
     LOOP_FIELD_NUMBER: _builtins.int
+    ANOMALY_FIELD_NUMBER: _builtins.int
+    UPDATE_SIZE_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1073,6 +1075,8 @@ class Member(_message.Message):
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
     machine: _builtins.str
     """The host name, by which a script's peer recognises its slot after a restart. Empty for a task."""
+    update_size: _builtins.float
+    """The norm of the member's recent updates, with which the others compare theirs; 0: unknown."""
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Neighbours to which the member should have a link but has none."""
@@ -1107,6 +1111,10 @@ class Member(_message.Message):
     def loop(self) -> Global___LoopProgress:
         """Only if a script is the trainer of a gossip algorithm."""
 
+    @_builtins.property
+    def anomaly(self) -> Global___Anomaly:
+        """Only while the member is quarantined or disputed."""
+
     def __init__(
         self,
         *,
@@ -1132,14 +1140,52 @@ class Member(_message.Message):
         age_seconds: _builtins.float = ...,
         machine: _builtins.str = ...,
         loop: Global___LoopProgress | None = ...,
+        anomaly: Global___Anomaly | None = ...,
+        update_size: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "loop", b"loop", "proposal", b"proposal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_size", b"update_size", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Member: _TypeAlias = Member  # noqa: Y015
+
+@_typing.final
+class Anomaly(_message.Message):
+    """The verdict on a member whose contributions are outliers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    RATIO_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    OPPONENTS_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """"gradient", "update", "learning_rate" or "nonfinite"."""
+    ratio: _builtins.float
+    """The size of its contribution, divided by the usual size; 0 if it is not finite."""
+    since: _builtins.int
+    """The round of its first outlier."""
+    @_builtins.property
+    def opponents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Without a majority, the members from which it differs. Empty if it is quarantined."""
+
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        ratio: _builtins.float = ...,
+        since: _builtins.int = ...,
+        opponents: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["opponents", b"opponents", "ratio", b"ratio", "reason", b"reason", "since", b"since"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Anomaly: _TypeAlias = Anomaly  # noqa: Y015
 
 @_typing.final
 class LoopProgress(_message.Message):

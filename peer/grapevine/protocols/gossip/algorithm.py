@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
+from grapevine.members.anomaly import Anomaly
 from grapevine.options.methods import NO_OPTIONS, HasParameterServer, Options
 from grapevine.protocols.gossip.broadcast import Broadcast
 from grapevine.protocols.gossip.effects import Accumulated, Effects
@@ -270,6 +271,8 @@ class Algorithm(ABC):
         self.state = state
         self.options = state.options
         self.outliers = Outliers()
+        #: The verdict on this peer, which is published after each round.
+        self.anomaly: Anomaly | None = None
         #: Sends the messages of `Publish` to all peers. The caller connects it to the links. None if the algorithm does not broadcast.
         self.broadcast: Broadcast | None = None
 

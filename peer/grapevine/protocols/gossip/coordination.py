@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field
 from typing import Any, Final, Literal, Protocol
 
+from grapevine.members.anomaly import Anomaly
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
 from grapevine.members.dissemination import Dissemination, RecordSender
@@ -309,6 +310,11 @@ class Coordination:
 
     def publish_loop(self, loop: LoopProgress, now: float) -> None:
         self._publish(self.members.own._replace(loop=loop), now)
+
+    def publish_anomaly(self, anomaly: Anomaly | None, now: float) -> None:
+        """Publish the verdict on this peer, if it has changed."""
+        if anomaly != self.members.own.anomaly:
+            self._publish(self.members.own._replace(anomaly=anomaly), now)
 
     def expect_links(self, peers: Collection[int], now: float) -> bool:
         """Publish the missing links of the original schedule, and to these peers, as broken. Return whether that is a change."""

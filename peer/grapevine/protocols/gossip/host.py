@@ -314,6 +314,7 @@ class RoundInterpreter:
                 break
             answer = yield from self._execute(step)
         self.gradients = None
+        coordination.publish_anomaly(algorithm.anomaly, self._now)
         self.carried.rounds_trained += step.accumulated.num_samples > 0
         if step.dropped:
             self._driver.revoke(step.dropped, "dropped")
