@@ -35,9 +35,9 @@ until = "40s"
 """
 
 
-def test_all_named_scenarios_load_and_only_none_has_no_stragglers() -> None:
+def test_all_scenarios_for_real_runs_load_and_only_none_has_no_stragglers() -> None:
     assert {"none", "one-4x", "one-10x", "exp", "hetero-1-to-4", "bimodal", "pareto", "pause", "wan"} <= set(names())
-    for name in names():
+    for name in sorted(set(names()) - {"faulty"}):
         config = validated({"scenario": name})
         scenario = make_real_scenario(config)
         assert scenario.description

@@ -252,6 +252,10 @@ def make_scenario(config: Config) -> Scenario:
             parse([spec], config.peers)
         except StragglerError as error:
             raise spec_error(config.scenario, spec, str(error)) from None
+    if scenario.fault and config.task == TIMING:
+        raise ConfigError(f"--scenario: {config.scenario} has a faulty peer, but --task {TIMING} has no gradients")
+    if (idle := config.method.idle_peer) in scenario.faulty_peers:
+        raise ConfigError(f"--scenario: the faulty peer {idle} is the parameter server, which computes no gradients")
     return scenario
 
 

@@ -25,6 +25,14 @@ A scenario is a TOML file. The commands `up`, `simulate` and `compare` take the 
     at = "20s"
     until = "40s"
 
+    [[fault]]                       # a peer computes wrong gradients; only the models of the other peers are evaluated
+    peer = 1
+    at = "5s"                       # default: from the start
+    until = "10s"                   # default: until the end
+    gradient_scale = 100            # with SGD, this is a wrong learning rate; a negative factor ascends the loss
+    input_scale = 255               # inputs that are not normalized
+    wrong_labels = true             # each class label is off by one
+
 Invalid files raise ConfigError, whose message names the file and the line.
 """
 
@@ -36,7 +44,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -100,15 +108,33 @@ class Crash(_Part):
     at: Seconds
 
 
-class Partition(_Part):
-    peers: tuple[int, ...] = Field(min_length=1)
+class _Interval(_Part):
     at: Seconds
     until: Seconds
 
     @model_validator(mode="after")
-    def _order(self) -> Partition:
+    def _order(self) -> Self:
         if self.until <= self.at:
             raise ValueError(f"until: {self.until:g} s is not after at, {self.at:g} s")
+        return self
+
+
+class Partition(_Interval):
+    peers: tuple[int, ...] = Field(min_length=1)
+
+
+class Fault(_Interval):
+    peer: int = Field(ge=0)
+    at: Seconds = 0.0
+    until: Seconds = math.inf
+    gradient_scale: float = Field(default=1.0, allow_inf_nan=False)
+    input_scale: float = Field(default=1.0, allow_inf_nan=False)
+    wrong_labels: bool = False
+
+    @model_validator(mode="after")
+    def _has_effect(self) -> Self:
+        if self.gradient_scale == self.input_scale == 1 and not self.wrong_labels:
+            raise ValueError("fault: it has no effect; set gradient_scale, input_scale or wrong_labels")
         return self
 
 
@@ -121,6 +147,11 @@ class Scenario(_Part):
     network: Network | None = None
     crash: tuple[Crash, ...] = ()
     partition: tuple[Partition, ...] = ()
+    fault: tuple[Fault, ...] = ()
+
+    @property
+    def faulty_peers(self) -> set[int]:
+        return {fault.peer for fault in self.fault}
 
     @property
     def only_simulated(self) -> str | None:
@@ -128,6 +159,7 @@ class Scenario(_Part):
         network = self.network or Network()
         simulated = {
             "a partition": bool(self.partition),
+            "a faulty peer": bool(self.fault),
             "packet loss": bool(network.loss),
             "a matrix of latencies": network.matrix is not None,
             "a number of cores": bool(network.cores),
@@ -188,9 +220,12 @@ def load_scenario(name: str, num_peers: int) -> Scenario:
             warn_once(f'{source.file}: {field} = {value} means seconds; for milliseconds, write "{value}ms"')
         if lacks_unit and field == "bandwidth" and float(value) <= SLOWEST:
             warn_once(f'{source.file}: {field} = {value} means bytes per second; add a unit, as in "{value}Mbit/s"')
-    for which, crash in enumerate(scenario.crash):
-        if crash.peer >= num_peers:
-            raise source.error(("crash", which, "peer"), f"there is no peer {crash.peer} among {num_peers}")
+    for table in ("crash", "fault"):
+        for which, entry in enumerate(getattr(scenario, table)):
+            if entry.peer >= num_peers:
+                raise source.error((table, which, "peer"), f"there is no peer {entry.peer} among {num_peers}")
+    if len(scenario.faulty_peers) == num_peers:
+        raise source.error(("fault", 0, "peer"), "all peers are faulty, but only healthy peers are evaluated")
     for which, part in enumerate(scenario.partition):
         strangers = [peer for peer in part.peers if not 0 <= peer < num_peers]
         if strangers:
@@ -267,7 +302,7 @@ def _validated(values: Mapping[str, object], source: ScenarioFile) -> Scenario:
             given = "" if first["type"] in ("value_error", "missing") else f", not {first['input']!r}"
             sentence = f"{message[0].lower()}{message[1:]}{given}"
             field = next((str(part) for part in reversed(path) if isinstance(part, str)), "")
-            # Some errors concern a whole table, such as the one of `Partition._order`. Their text begins with the name of the field.
+            # Some errors concern a whole table, such as the one of `_Interval._order`. Their text begins with the name of the field.
             names_field = first["type"] == "value_error" and isinstance(path[-1], int)
             message = sentence if names_field else f"{field}: {sentence}"
             path = (*path, sentence.partition(":")[0]) if names_field else path
@@ -289,6 +324,6 @@ def _unknown(path: tuple[int | str, ...], value: object) -> str:
         return f"the fields of a scenario must not be in a table; delete the line [{name}]"
     if len(path) == 1 and name in OPTIONS:
         return f"{name!r} is an option of the run; set it in the config file or on the command line"
-    tables: dict[str, type[_Part]] = {"network": Network, "crash": Crash, "partition": Partition}
+    tables: dict[str, type[_Part]] = {"network": Network, "crash": Crash, "partition": Partition, "fault": Fault}
     table = tables.get(str(path[0]), Scenario) if len(path) > 1 else Scenario
     return f"unknown field {name!r}; {suggest(name, table.model_fields)}"

@@ -76,7 +76,7 @@ def _report(config: Config, simulation: Simulation) -> dict[str, Any]:
         stop_reason=simulation.stop_reason,
         curve=simulation.curve,
         summaries=simulation.summaries(),
-        models=dict(zip(simulation.alive(), simulation.models(), strict=True))
+        models=dict(zip(simulation.scored(), simulation.models(), strict=True))
         if simulation.evaluator is not None
         else {},
         lost=dict.fromkeys(simulation.crashed, "crashed"),

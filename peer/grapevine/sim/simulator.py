@@ -46,6 +46,7 @@ from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.device import Device, NoGradients, TaskGradients
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.event_queue import EventQueue
+from grapevine.sim.faults import FaultyGradientWorker
 from grapevine.sim.network import NetworkModel
 from grapevine.sim.prefetching import Prefetcher, start_prefetcher
 from grapevine.sim.shared_steps import PartDevice, PendingAllReduce, SharedSteps
@@ -183,7 +184,11 @@ class Simulation:
         self.evaluator = Evaluator(task, config.seed, config.eval_samples)
         for i in range(config.peers):
             stream = make_stream(config, shares, i)
-            gradients = TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher)
+            if faults := [fault for fault in self.scenario.fault if fault.peer == i]:
+                own = FaultyGradientWorker(task, make_model(config, task), data, faults, lambda: self.event_queue.now)
+                gradients = TaskGradients(own, stream, fuse=fuse)
+            else:
+                gradients = TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher)
             yield self._params[i], partial(make_optimizer, config, task, model), gradients
 
     # for the peers
@@ -253,10 +258,16 @@ class Simulation:
             self._fail(Fatal(ExitCode.LOST, error.sentence(self.config.algorithm)))
 
     def diverged(self, peer: SimPeer) -> bool:
-        """End the run if this peer has computed too many NaN or infinite gradients in a row. Return whether it ends."""
+        """End the run if this peer has computed too many NaN or infinite gradients in a row. Return whether the peer stops.
+
+        A faulty peer of the scenario stops alone, like a standalone peer.
+        """
         in_a_row = peer.device.nonfinite_in_a_row
         if in_a_row < NONFINITE_LIMIT:
             return False
+        if peer.peer in self.scenario.faulty_peers:
+            self.event_queue.call_at(self.event_queue.now, self._crash, peer.peer)
+            return True
         reason = f"peer {peer.peer}: {in_a_row} chunks in a row had NaN or infinite gradients; lower --lr or look at the data"
         self._fail(Fatal(ExitCode.NONFINITE, reason))
         return True
@@ -326,7 +337,7 @@ class Simulation:
     def _evaluate(self) -> Observation:
         assert self.evaluator is not None
         models = self.models()
-        mean = model_of(models, self.alive(), parameter_server_of(self.config))
+        mean = model_of(models, self.scored(), parameter_server_of(self.config))
         observation = Observation(
             self.event_queue.now,
             self._mean_round(),
@@ -340,22 +351,26 @@ class Simulation:
 
     def _mean_round(self) -> float:
         """Return the mean round of the surviving peers. With a parameter server, return its round; with loader sharding, the highest."""
-        rounds = {i: self.peers[i].round for i in self.alive()}
+        rounds = {i: self.peers[i].round for i in self.scored()}
         if self.config.method.shares_batches:
             return max(rounds.values())
         server = parameter_server_of(self.config)
         return rounds[server] if server in rounds else sum(rounds.values()) / len(rounds)
 
     def alive(self) -> list[int]:
-        """Return the peers to which the rows of `models` belong."""
         return [peer.peer for peer in self.peers if peer.peer not in self.crashed]
 
+    def scored(self) -> list[int]:
+        """Return the peers to which the rows of `models` belong: the healthy survivors, or else all survivors."""
+        alive, faulty = self.alive(), self.scenario.faulty_peers
+        return [i for i in alive if i not in faulty] or alive
+
     def models(self) -> Tensor:
-        """Return the models [n, d] of all peers that have not crashed.
+        """Return the models [n, d] of the `scored` peers.
 
         With loader sharding, each row is the model of the peer with the most steps, because the others only lag behind it.
         """
-        alive = self.alive()
+        alive = self.scored()
         if alive and self.config.method.shares_batches:
             return self._params[max(alive, key=lambda i: self.peers[i].round)].expand(len(alive), -1)
         return self._params[alive] if len(alive) < len(self.peers) else self._params
