@@ -1,82 +1,108 @@
-"""Measures how much the models of two neighbours differ at most in runs without faulty peers.
+"""Measures how well each algorithm contains one faulty peer, and whether a healthy peer is ever quarantined.
 
-    python bench/outliers.py      # print a table; 4 minutes of CPU time
+    python bench/outliers.py              # print both tables; 10 minutes of CPU time
+    python bench/outliers.py dpsgd relay  # only these rows
 
-A peer refuses the model of a neighbour if it differs from its own much more than usual (protocols/gossip/outliers.py). This benchmark
-shows how large the limit must be, so that no correct model is refused. The table shows the largest difference of each run, as a multiple of
-the usual difference: the median of the last ones on the same connection.
-
-8 peers train the digits MLP in the simulator for 10 virtual seconds, with different data on each peer. In these runs, no model is refused.
+The peers train the digits MLP in the simulator. The first table has the test accuracy of the healthy peers, and after how many seconds the
+faulty one was quarantined. The second has the percentage of updates that healthy peers with non-IID data withheld, and their verdicts.
 """
 
 from __future__ import annotations
 
-import math
+import sys
 import tempfile
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from laboratory import BATCH_SECONDS, CHUNKS, FIRST_LR, PARTITIONS, PEERS
+import torch
 
 from grapevine.options.config import validated
-from grapevine.protocols.gossip.outliers import Outliers
-from grapevine.sim.simulate import simulate
+from grapevine.protocols.gossip.screening import Screening
+from grapevine.sim.simulator import Simulation
 
-PARTITION = "Dirichlet(0.1)"
-#: The options of each row of the table.
-RUNS: Mapping[str, Mapping[str, Any]] = {
-    "dpsgd": {"algorithm": "dpsgd"},
-    "dpsgd, int8": {"algorithm": "dpsgd", "wire_dtype": "int8"},
-    "dpsgd, top-k:0.1": {"algorithm": "dpsgd", "wire_dtype": "top-k:0.1"},
-    "matcha": {"algorithm": "matcha"},
-    "choco-sgd": {"algorithm": "choco-sgd"},
-    "qg-dsgdm": {"algorithm": "qg-dsgdm"},
-    "gradient-tracking": {"algorithm": "gradient-tracking"},
-    "al-dsgd": {"algorithm": "al-dsgd"},
-    "noloco, H = 8": {"algorithm": "noloco", "local_steps": 8},
-    "ad-psgd": {"algorithm": "ad-psgd"},
+SECONDS = 24
+#: The options of each row. Its first word is the algorithm.
+ROWS: Mapping[str, Mapping[str, Any]] = {
+    "dpsgd": {"peers": 3},
+    "dpsgd int8": {"peers": 4, "wire_dtype": "int8"},
+    "dpsgd Adam": {"peers": 4, "optimizer": "adam", "lr": 0.003, "local_steps": 4},
+    "dpsgd BatchNorm": {"peers": 3, "task": "digits-cnn", "lr": 0.05, "chunks": 1, "chunk_seconds": 0.24},
+    "matcha": {"peers": 8},
+    "qg-dsgdm": {"peers": 4, "lr": 0.05},
+    "gradient-tracking": {"peers": 4},
+    "al-dsgd": {"peers": 4},
+    "noloco": {"peers": 4, "local_steps": 8},
+    "ad-psgd": {"peers": 4},
+    "relay": {"peers": 3},
+    "ring-all-reduce Adam": {"peers": 3, "optimizer": "adam", "lr": 0.003},
+    "slowmo": {"peers": 5, "local_steps": 8, "lr": 0.1},
+    "diloco": {"peers": 3, "local_steps": 8, "lr": 0.05},
+    "sync-sgd": {"peers": 4},
+    "async-sgd": {"peers": 4, "lr": 0.05},
 }
-#: The scenario of each column of the table.
-SCENARIOS = {
-    "no straggler": "",
-    "one 10x slower": 'straggler = ["0=10x"]',
-    "one suspended for 4 s": 'straggler = ["0=pause:4s@2s"]',
-    "two cut off for 4 s": "[[partition]]\npeers = [0, 1]\nat = 2\nuntil = 6",
+#: When each fault begins, and what it is.
+FAULTS = {
+    "gradient x 100": (0, "gradient_scale = 100"),
+    "gradient x 100, later": (SECONDS / 2, "gradient_scale = 100"),
+    "inputs x 255": (0, "input_scale = 255"),
+    "inputs x 255, later": (SECONDS / 2, "input_scale = 255"),
 }
+DISTURBANCES = {
+    "one 10x slower, one suspended": 'straggler = ["1=10x", "2=pause:8s@0.2s"]',
+    "one cut off": "[[partition]]\npeers = [1]\nat = 2\nuntil = 12",
+}
+NON_IID = {"partition": "dirichlet", "alpha": 0.1, "batch_size": 8}
 
 
-def measured(options: Mapping[str, Any], scenario: str) -> list[float]:
-    """Simulate a run. Return how much the models of two neighbours differed each time when they were exchanged, as a multiple of the usual
-    difference."""
-    ratios: list[float] = []
+class Result(NamedTuple):
+    accuracy: float
+    named_at: dict[int, float]
+    withheld: float
 
-    def record(self: Outliers, distance: float, usual: float, history: Any) -> bool:
-        ratios.append(distance / usual if usual else math.inf)
-        history.recent.append(distance)
-        return False
 
-    lr = FIRST_LR.get(options["algorithm"], 0.2)
-    with tempfile.NamedTemporaryFile("w", suffix=".toml") as file, patch.object(Outliers, "_is_far", record):
+def measured(row: str, scenario: str, **options: Any) -> Result:
+    named_at: dict[int, float] = {}
+    admitted, admits = list[bool](), Screening.admits
+
+    def record(self: Screening, round: int) -> bool:
+        admitted.append(admits(self, round))
+        if self.verdict is not None:
+            named_at.setdefault(self.verdict.peer, simulation.event_queue.now)
+        return admitted[-1]
+
+    common = {"chunks": 4, "chunk_seconds": 0.02, "batch_size": 32, "lr": 0.2, "max_seconds": SECONDS}
+    with tempfile.NamedTemporaryFile("w", suffix=".toml") as file, patch.object(Screening, "admits", record):
         file.write(scenario)
         file.flush()
-        common = {
-            "peers": PEERS,
-            "chunks": CHUNKS,
-            "chunk_seconds": BATCH_SECONDS / CHUNKS,
-            "max_seconds": 10,
-            "lr": lr,
-        }
-        simulate(validated({**common, **PARTITIONS[PARTITION], **options, "scenario": file.name}))
-    return ratios
+        run = {"algorithm": row.split()[0], "scenario": file.name, "eval_every": SECONDS}
+        simulation = Simulation(validated({**common, **run, **ROWS[row], **options}))
+        simulation.run()
+    assert simulation.evaluator is not None
+    accuracy = simulation.evaluator.accuracy(simulation.models().mean(0)) or 0.0
+    return Result(100 * accuracy, named_at, 100 * admitted.count(False) / len(admitted))
+
+
+def print_row(*cells: str, is_header: bool = False) -> None:
+    print(f"| {' | '.join(cells)} |" + is_header * f"\n|{'---|' * len(cells)}", flush=True)
 
 
 def main() -> None:
-    print("| algorithm | " + " | ".join(SCENARIOS) + " |")
-    print("|---|" + "---|" * len(SCENARIOS))
-    for name, options in RUNS.items():
-        cells = [f"{max(measured(options, scenario)):.1f}" for scenario in SCENARIOS.values()]
-        print(f"| {name} | " + " | ".join(cells) + " |", flush=True)
+    torch.set_num_threads(1)
+    rows = sys.argv[1:] or ROWS
+    print_row("algorithm", "peers", "no fault", *FAULTS, is_header=True)
+    for row in rows:
+        cells = [str(ROWS[row]["peers"]), f"{measured(row, '').accuracy:.1f}"]
+        for at, fault in FAULTS.values():
+            accuracy, named_at, _ = measured(row, f"[[fault]]\npeer = 1\nat = {at}\n{fault}")
+            names = ", ".join(f"peer {peer}: {when - at:.1f} s" for peer, when in named_at.items())
+            cells.append(f"{accuracy:.1f} ({names or 'nobody'})")
+        print_row(row, *cells)
+    print()
+    print_row("algorithm", *DISTURBANCES, is_header=True)
+    for row in rows:
+        results = (measured(row, scenario, **NON_IID) for scenario in DISTURBANCES.values())
+        print_row(row, *(f"{each.withheld:.1f} %, {len(each.named_at)} named" for each in results))
 
 
 if __name__ == "__main__":

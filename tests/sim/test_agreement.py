@@ -98,10 +98,10 @@ async def test_both_refuse_the_vectors_of_a_peer_whose_model_diverged(
 ) -> None:
     monkeypatch.setitem(cast("dict[str, type[Algorithm]]", ALGORITHMS), "dpsgd", _Diverged)
     models, real = await run_both(config(closing="barrier", max_rounds=12, preset=PATIENT))
-    assert models[[0, 1, 3]].abs().max() < 10
-    assert [summary.edges_lost for summary in real] == [{}, {"outlier": 8}, {"outlier": 16}, {"outlier": 8}]
+    assert models.abs().max() < 10, "peer 2 has copied a healthy model"
+    assert [summary.edges_lost for summary in real] == [{}, {"outlier": 4}, {"outlier": 8}, {"outlier": 4}]
     refused = [record.getMessage() for record in caplog.records if "did not mix" in record.getMessage()]
-    assert len(refused) == 32
+    assert len(refused) == 16
     assert "peer 1 did not mix with peer 2: their vectors differ too much" in refused
 
 

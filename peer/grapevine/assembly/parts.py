@@ -321,6 +321,7 @@ def make_algorithm(
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
+        state.base_learning_rate = optimizer.base_learning_rate
     return algorithm_class(config.algorithm)(state)
 
 

@@ -72,6 +72,10 @@ class Snapshot:
     algorithm: Mapping[str, Tree]
     edges: Mapping[Any, Tree]
 
+    @property
+    def is_quarantined(self) -> bool:
+        return bool(self.settings.get("quarantined"))
+
     def pack(self) -> Tensor:
         """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
         tensors: dict[str, Tensor] = {}

@@ -36,7 +36,8 @@ SILENCE_SECONDS = 600.0
 class Mean:
     """Averages the models of several peers. Only the running mean and one model are in memory at a time.
 
-    With `shared-batch`, the result is the newest model instead, because older ones belong to idle or lagging peers.
+    With `shared-batch`, the result is the newest model instead, because older ones belong to idle or lagging peers. Quarantined peers are
+    left out, unless there are no others.
 
     Args:
         task: The task whose code the user allows to run on this host (--task).
@@ -49,6 +50,10 @@ class Mean:
 
     def add(self, snapshot: Snapshot) -> None:
         """Add the model of a peer. Raise ConfigError if its parameters differ in name or shape, or if the user has not allowed its task."""
+        if self.first is not None and snapshot.is_quarantined != self.first.is_quarantined:
+            if snapshot.is_quarantined:
+                return
+            self.first, self.peers = None, []
         self.peers.append(snapshot.peer)
         if self.first is None:
             check_allowed(snapshot.settings["task"], self._allowed)
@@ -66,6 +71,9 @@ class Mean:
     def write(self, path: Path, reporter: Reporter) -> None:
         first = self.first
         assert first is not None
+        if first.is_quarantined:
+            warning = f"peer {first.peer} was quarantined, so its model may be damaged; export from another peer"
+            reporter.emit(warning, "export-quarantined", style="yellow", member=first.peer)
         if first.settings["task"] == SCRIPT:
             write_mean(first, len(self.peers), path, reporter)
             return

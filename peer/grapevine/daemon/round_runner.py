@@ -40,7 +40,7 @@ from grapevine.protocols.gossip.host import (
     Advance,
     CatchUp,
     CloseBatch,
-    CopyVector,
+    Compute,
     FinishChunk,
     OpenBatch,
     RoundInterpreter,
@@ -283,8 +283,8 @@ class RoundRunner:
                     self.host.check_stop()
                     await control.state_changed.next()
                 return was_in_flight
-            case CopyVector(source, target):
-                await self.off_loop(lambda: target.copy_(source))
+            case Compute(work):
+                return await self.off_loop(lambda: self._locked(work))
             case CatchUp():
                 return await self._catch_up(action)
             case Publish(message):
@@ -298,6 +298,10 @@ class RoundRunner:
                 assert self.host.gradients is not None
                 return await self.task_steps.all_reduce(action, self.host.gradients, self.host.accumulating)
         return None
+
+    def _locked(self, work: Callable[[], T]) -> T:
+        with self.master.lock:
+            return work()
 
     async def _advance(self, action: Advance) -> Effect | Update:
         def work() -> Effect | Update:

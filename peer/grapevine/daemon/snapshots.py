@@ -135,6 +135,9 @@ class Snapshots:
         """
         algorithm = self._parts.algorithm
         of_script = None if self.optimizer_state is None else await self.optimizer_state(with_edges)
+        settings = {name: getattr(self._config, name) for name in SETTINGS}
+        if self._control.coordination.members.own.is_quarantined:
+            settings["quarantined"] = True
 
         def pack() -> Tensor:
             with self._runner.master.lock:
@@ -142,7 +145,7 @@ class Snapshots:
                 if not is_finite(model):
                     raise BadSnapshot("holds a model with NaN or infinite values")
                 return Snapshot(
-                    settings={name: getattr(self._config, name) for name in SETTINGS},
+                    settings=settings,
                     fingerprint=self._parts.fingerprint,
                     peer=self._peer,
                     round=self._runner.master.rounds,

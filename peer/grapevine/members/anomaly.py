@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 REASONS: Final = {
     "gradient": "its gradients are {ratio} times as large as those of {others}",
     "update": "its updates are {ratio} times as large as those of {others}",
+    "buffers": "its buffers, such as BatchNorm statistics, change {ratio} times as much as those of {others}",
     "learning_rate": "its learning rate is {ratio} times that of {others}",
     "nonfinite": "its updates are not finite",
 }

@@ -136,7 +136,7 @@ class Member(NamedTuple):
     is_complete: bool = False
     stalled_edges: tuple[int, ...] = ()
     anomaly: Anomaly | None = None
-    update_size: float = 0.0
+    update_sizes: tuple[float, ...] = ()
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -212,7 +212,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
         "stalled_edges": len(member.stalled_edges) <= MAX_BROKEN_LINKS,
         "anomaly": member.anomaly is None or member.anomaly.is_valid(num_slots),
-        "update_size": member.update_size >= 0,
+        "update_sizes": len(member.update_sizes) in (0, 2) and all(size >= 0 for size in member.update_sizes),
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
         "loop": member.loop is NO_LOOP or member.loop.is_valid,
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
@@ -377,6 +377,14 @@ class Members:
     def has_left(self, slot: int) -> bool:
         member = self.get(slot)
         return member is not None and member.has_left
+
+    def is_quarantined(self, slot: int) -> bool:
+        member = self.get(slot)
+        return member is not None and member.is_quarantined
+
+    def prefer_healthy(self, slots: list[int]) -> list[int]:
+        """Return these sources of a state without the quarantined ones, unless there are no others."""
+        return [slot for slot in slots if not self.is_quarantined(slot)] or slots
 
     def runs(self, slot: int) -> bool:
         """Return whether a process has this slot and forwards messages. This peer may be unable to reach it."""

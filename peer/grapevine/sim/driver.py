@@ -21,7 +21,7 @@ from grapevine.protocols.gossip.host import (
     Advance,
     CatchUp,
     CloseBatch,
-    CopyVector,
+    Compute,
     FinishChunk,
     OpenBatch,
     RoundInterpreter,
@@ -35,6 +35,7 @@ from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.round import RoundReport, advance
 from grapevine.sim.carrier import Fabric, SimCarrier
 from grapevine.sim.device import Device
+from grapevine.sim.witnesses import SimWitnesses
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine_topology import Schedule
@@ -120,6 +121,10 @@ class SimPeer:
         self.host = RoundInterpreter(algorithm, self.schedule, self.coordination, self, self.carrier, settings)
         if self.host.views is not None:
             self.host.views.assume_all()
+        self.witnesses: SimWitnesses = SimWitnesses(
+            self.coordination, lambda j: simulation.peers[j].witnesses, self._sizes_changed
+        )
+        self.host.screening.witnesses = self.witnesses
         self.stalled = StalledEdges(self.peer, self.host)
         self._simulation = simulation
         self._events = simulation.event_queue
@@ -160,6 +165,8 @@ class SimPeer:
                 action = host.resume(now, result)
                 if isinstance(action, Advance):
                     result = advance(action.generator, action.answer)
+                elif isinstance(action, Compute):
+                    result = action.work()
                 elif isinstance(action, RoundReport):
                     self.totals.add(action)
                     if self.sharing is not None:
@@ -197,8 +204,6 @@ class SimPeer:
         elif isinstance(action, FinishChunk):
             ends_at = self.device.hold(now)
             self._events.call_at(ends_at, self.resume_round, ends_at > now)
-        elif isinstance(action, CopyVector):
-            return action.target.copy_(action.source)
         elif isinstance(action, Publish):
             assert self._broadcast is not None
             self._broadcast.publish(action.message)
@@ -255,6 +260,10 @@ class SimPeer:
         """Continue the round if it waits for any event."""
         if isinstance(self._wait, WaitForChange):
             self.resume_round(None)
+
+    def _sizes_changed(self) -> None:
+        if isinstance(self._wait, WaitForChange) and not self.coordination.is_open:
+            self._events.call_at(self._events.now, self._wake)
 
     def _finish_batch(self, round: int) -> None:
         if round == self.round and self.coordination.is_open and self.device.quota_at <= self._events.now:

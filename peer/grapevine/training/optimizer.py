@@ -59,6 +59,10 @@ class MasterOptimizer:
         """Whether the update is linear in the gradient, as with SGD with or without momentum."""
         return self.is_plain_sgd or isinstance(self._optimizer, torch.optim.SGD)
 
+    @property
+    def base_learning_rate(self) -> float:
+        return max(self._base_lrs)
+
     def learning_rate_factor(self, samples_clock: int) -> float:
         """Return the factor for the learning rate after the cluster has trained on this number of samples."""
         return self._task.learning_rate_factor(samples_clock, *self._planned)

@@ -1046,7 +1046,7 @@ class Member(_message.Message):
     MACHINE_FIELD_NUMBER: _builtins.int
     LOOP_FIELD_NUMBER: _builtins.int
     ANOMALY_FIELD_NUMBER: _builtins.int
-    UPDATE_SIZE_FIELD_NUMBER: _builtins.int
+    UPDATE_SIZES_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1075,8 +1075,6 @@ class Member(_message.Message):
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
     machine: _builtins.str
     """The host name, by which a script's peer recognises its slot after a restart. Empty for a task."""
-    update_size: _builtins.float
-    """The norm of the member's recent updates, with which the others compare theirs; 0: unknown."""
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Neighbours to which the member should have a link but has none."""
@@ -1115,6 +1113,10 @@ class Member(_message.Message):
     def anomaly(self) -> Global___Anomaly:
         """Only while the member is quarantined or disputed."""
 
+    @_builtins.property
+    def update_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """None, or the largest sizes of the member's recent updates of its parameters and its buffers."""
+
     def __init__(
         self,
         *,
@@ -1141,11 +1143,11 @@ class Member(_message.Message):
         machine: _builtins.str = ...,
         loop: Global___LoopProgress | None = ...,
         anomaly: Global___Anomaly | None = ...,
-        update_size: _builtins.float = ...,
+        update_sizes: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_size", b"update_size", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1162,7 +1164,7 @@ class Anomaly(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     OPPONENTS_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """"gradient", "update", "learning_rate" or "nonfinite"."""
+    """"gradient", "update", "buffers", "learning_rate" or "nonfinite"."""
     ratio: _builtins.float
     """The size of its contribution, divided by the usual size; 0 if it is not finite."""
     since: _builtins.int

@@ -20,6 +20,7 @@ from grapevine.protocols.gossip.host import (
     Action,
     Advance,
     CloseBatch,
+    Compute,
     OpenBatch,
     RoundInterpreter,
     RoundSettings,
@@ -75,9 +76,11 @@ class Scene:
 
     def resume(self, now: float, result: object = None) -> Action | RoundReport:
         """Continue the round until it waits or ends."""
-        while isinstance(action := self.host.resume(now, result), Advance | OpenBatch | CloseBatch):
+        while isinstance(action := self.host.resume(now, result), Advance | OpenBatch | CloseBatch | Compute):
             if isinstance(action, Advance):
                 result = advance(action.generator, action.answer)
+            elif isinstance(action, Compute):
+                result = action.work()
             else:
                 result = Accumulated(torch.zeros(2), 8, 1, 0.0, (0,), "barrier")
         return action

@@ -12,7 +12,7 @@ from torch import Tensor
 from grapevine.protocols.gossip.algorithm import Algorithm, Delivery
 from grapevine.protocols.gossip.algorithms.dpsgd import DPSGD
 from grapevine.protocols.gossip.algorithms.qg_dsgdm import QGDSGDm
-from grapevine.protocols.gossip.outliers import CHANGES, CORRUPT, MULTIPLE, OUTLIER, Outliers
+from grapevine.protocols.gossip.outliers import CHANGES, CORRUPT, MULTIPLE, OUTLIER, PATIENCE, Outliers
 from grapevine.wire.compression import PIECE
 from tests.protocols.gossip.lockstep import LockstepHost
 from tests.protocols.gossip.test_contract import WITH_ROUNDS, N, params, schedule_of, zero_gradient
@@ -38,21 +38,43 @@ def used_to(distance: float) -> Outliers:
 
 
 def test_the_limit_is_a_multiple_of_the_median() -> None:
-    outliers = used_to(0.1)
-    assert outliers.refusal(3, *at(0.09 * MULTIPLE)) is None
-    assert outliers.refusal(3, *at(0.11 * MULTIPLE)) == OUTLIER
+    outliers = used_to(0.5)
+    assert outliers.refusal(3, *at(0.45 * MULTIPLE)) is None
+    assert outliers.refusal(3, *at(0.55 * MULTIPLE)) == OUTLIER
     assert outliers.refusal(3, *at(0.1)) is None
-    assert outliers.refusal(5, *at(0.11 * MULTIPLE)) is None, "another link has its own median"
+    assert outliers.refusal(5, *at(0.55 * MULTIPLE)) is None, "another link has its own median"
 
 
-def test_the_limit_increases_until_a_neighbour_is_accepted_again() -> None:
+def test_refusals_do_not_raise_the_limit() -> None:
     outliers = used_to(0.1)
-    refusals = 0
-    while outliers.refusal(3, *at(100 * 0.1)):
-        refusals += 1
-    assert refusals == 2
-    for _ in range(100):
-        assert outliers.refusal(3, *at(1e6)) == OUTLIER
+    assert {outliers.refusal(3, *at(5.0)) for _ in range(100)} == {OUTLIER}
+
+
+def test_distant_models_are_mixed_if_both_have_grown() -> None:
+    outliers, grown = used_to(0.1), torch.full((D,), 10.0)
+    assert [outliers.refusal(3, grown, -grown) for _ in range(2)] == [OUTLIER, None]
+
+
+@pytest.mark.parametrize(
+    ("far", "near", "quarantined", "copies"),
+    [
+        ([1, 2], [], [], True),
+        ([1], [], [0], True),
+        ([1], [], [], False),
+        ([1, 2], [3], [], False),
+        ([1, 2], [], [2], False),
+    ],
+)
+def test_only_the_odd_one_out_copies_a_refused_model(
+    far: list[int], near: list[int], quarantined: list[int], copies: bool
+) -> None:
+    outliers = Outliers()
+    for _ in range(PATIENCE + 1):
+        for j in far + near:
+            outliers.refusal(j, *at(100.0 if j in far else 0.1))
+        copy = outliers.take_healthy_model(0, quarantined.__contains__)
+    assert (copy is not None) == copies
+    assert copy is None or torch.equal(copy, at(100.0)[1])
 
 
 def test_the_limit_of_a_new_link_depends_on_the_norm_of_the_smaller_model() -> None:
@@ -77,12 +99,12 @@ def test_models_that_begin_at_zero_are_accepted_after_one_refusal() -> None:
     assert [outliers.refusal(3, torch.zeros(D), moved) for _ in range(3)] == [OUTLIER, None, None]
 
 
-def test_a_difference_that_is_small_relative_to_the_models_is_always_accepted() -> None:
+def test_a_difference_of_the_size_of_the_models_is_always_accepted() -> None:
     """After a peer has copied the model of its neighbour, both are nearly equal at first. So the next normal difference is much larger than
     usual."""
     outliers = used_to(0.001)
-    assert outliers.refusal(3, *at(0.2)) is None
-    assert outliers.refusal(3, *at(0.3)) == OUTLIER
+    assert outliers.refusal(3, *at(3.9)) is None
+    assert outliers.refusal(3, *at(4.1)) == OUTLIER
 
 
 def test_a_second_vector_has_its_own_median() -> None:

@@ -117,6 +117,8 @@ class GradientRing(RingAllReduce):
         has_drifted: Whether a copy was ever needed because the weights diverged.
     """
 
+    screens_updates = False
+
     def __init__(
         self, state: PeerState, shapes: Shapes, ratio: float, pending: AccumulatedGradients, log: SumLog
     ) -> None:

@@ -31,12 +31,14 @@ class _Pending:
 
     Attributes:
         is_full: Whether they are all steps of the open round.
+        weight: The largest weight of their reports.
     """
 
     samples: int = 0
     loss_sum: float = 0.0
     staleness: list[int] = field(default_factory=list)
     is_full: bool = False
+    weight: float = 0.0
     reached: tuple[int, int] = (0, 0)
 
 
@@ -83,6 +85,7 @@ class ScriptTrainer:
         """
         change = torch.sub(self._vector, self._base, out=self._base)
         if is_valid := is_finite(change):
+            self._pending.weight = max(self._pending.weight, weight)
             if self.has_steps:
                 self._front.add_(change, alpha=weight)
             else:
@@ -156,7 +159,8 @@ class ScriptTrainer:
         self._front, self._back = self._back, self._front
         self._samples["applied"] += done.samples
         staleness = tuple(done.staleness)
-        return Accumulated(zeros(0), done.samples, len(staleness), done.loss_sum, staleness, reason, self._back)
+        work = done.samples, len(staleness), done.loss_sum, staleness
+        return Accumulated(zeros(0), *work, reason, self._back, weight=done.weight or 1.0)
 
     def hold(self) -> bool:
         """Ask the script to report after its current step. Return whether a step is in progress."""

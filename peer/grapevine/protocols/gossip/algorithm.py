@@ -77,6 +77,9 @@ class PeerState:
         num_params: How many elements of `params` are parameters, or None for all. `num_parameters` is always a number.
         num_elements: The model size in a timing simulation, where `params` is empty. Otherwise None.
         learning_rate_factor: Maps a sample clock to the factor of the learning-rate schedule.
+        base_learning_rate: The largest learning rate of a task's optimizer, without that factor.
+        quarantines: Whether faulty peers are detected and contained.
+        is_withholding: Whether Grapevine has discarded this peer's last update, as an outlier or in quarantine.
     """
 
     peer: int
@@ -96,6 +99,9 @@ class PeerState:
     num_params: int | None = None
     num_elements: int | None = None
     learning_rate_factor: Callable[[int], float] = lambda samples_clock: 1.0
+    base_learning_rate: float = 1.0
+    quarantines: bool = True
+    is_withholding: bool = False
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
 
     def continue_from(self, round: int, samples_clock: int) -> None:
@@ -263,6 +269,9 @@ class Algorithm(ABC):
     #: Whether the trainer makes the optimizer steps even with --local-steps 1. Then `Accumulated.displacement` is never None.
     steps_locally: ClassVar[bool] = False
 
+    #: Whether Grapevine discards this peer's update if it is much larger than those of the others. `Accumulate` then returns no samples.
+    screens_updates: ClassVar[bool] = True
+
     #: The attributes (tensors and numbers) that checkpoints contain, and that a joining peer copies from a neighbour. An algorithm must be
     #: able to compute all other state again from the model, except for that in `edges`.
     saved_attributes: ClassVar[tuple[str, ...]] = ()
@@ -271,7 +280,7 @@ class Algorithm(ABC):
         self.state = state
         self.options = state.options
         self.outliers = Outliers()
-        #: The verdict on this peer, which is published after each round.
+        #: The algorithm's own verdict on this peer, which is published after each round.
         self.anomaly: Anomaly | None = None
         #: Sends the messages of `Publish` to all peers. The caller connects it to the links. None if the algorithm does not broadcast.
         self.broadcast: Broadcast | None = None

@@ -316,6 +316,10 @@ class Coordination:
         if anomaly != self.members.own.anomaly:
             self._publish(self.members.own._replace(anomaly=anomaly), now)
 
+    def publish_sizes(self, sizes: tuple[float, ...], now: float, *, is_urgent: bool) -> None:
+        own = self.members.own
+        self._publish(own._replace(update_sizes=sizes, revision=own.revision + is_urgent), now)
+
     def expect_links(self, peers: Collection[int], now: float) -> bool:
         """Publish the missing links of the original schedule, and to these peers, as broken. Return whether that is a change."""
         links = self.schedule.links if self.healer is None else self.healer.schedule.original_links
@@ -388,7 +392,8 @@ class Coordination:
 
     def sources(self) -> list[int]:
         """Return the connected peers that train. If this peer has missed the beginning, it can copy the state of any of them."""
-        return [j for j in sorted(self._linked()) if (m := self.members.get(j)) is None or m.state is State.TRAINING]
+        linked, members = sorted(self._linked()), self.members
+        return members.prefer_healthy([j for j in linked if (m := members.get(j)) is None or m.state is State.TRAINING])
 
     def _look_for_beginning(self) -> None:
         """Update `has_begun` and `is_late`. This peer is not late if it was ready with the same state when the others began."""

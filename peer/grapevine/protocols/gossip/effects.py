@@ -257,6 +257,7 @@ class Accumulated(NamedTuple):
         close_reason: Why the round closed.
         displacement: With a script or local steps, the change of the model [d] by the trainer's optimizer steps. Otherwise None.
         closed_at: When the trainer stopped, in seconds on the peer's clock.
+        weight: The factor by which a script's `displacement` is already scaled for its share of the data.
     """
 
     grad_sum: Tensor
@@ -267,6 +268,7 @@ class Accumulated(NamedTuple):
     close_reason: str
     displacement: Tensor | None = None
     closed_at: float = 0.0
+    weight: float = 1.0
 
     def without_samples(self) -> Accumulated:
         """Return the same report without the samples. Use it if they are in no update of the model."""

@@ -18,9 +18,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
-
-from torch import Tensor
 
 from grapevine.members.deadlines import DeadlineBounds, NeighborDeadlines
 from grapevine.protocols.gossip.algorithm import Algorithm, RoundBroken, RoundGenerator, Update, zeros
@@ -51,6 +50,7 @@ from grapevine.protocols.gossip.effects import (
 from grapevine.protocols.gossip.exchanges import Carrier, Exchanger, PeerExchange
 from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.round import RoundReport, Timing
+from grapevine.protocols.gossip.screening import Screening, Witnesses, withheld
 from grapevine.protocols.gossip.views import StateId, Views
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine_topology import RoundPlan, Schedule
@@ -110,11 +110,10 @@ class WaitForExchanges:
 
 
 @dataclass(slots=True)
-class CopyVector:
-    """Action: copy a vector, which may take too long for an event loop."""
+class Compute:
+    """Action: run an operation on vectors, which may take too long for an event loop, and return its result. It may change the model."""
 
-    source: Tensor
-    target: Tensor
+    work: Callable[[], object]
 
 
 @dataclass(slots=True)
@@ -131,7 +130,7 @@ class CatchUp:
 #: None instead, which makes the trainer compute the shard as its next batch.
 Delegated: TypeAlias = Publish | ComputeShard | AllReduceGradient
 Wait: TypeAlias = WaitForChange | WaitForExchanges
-Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CopyVector | CatchUp | Delegated
+Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | Compute | CatchUp | Delegated
 T = TypeVar("T")
 Actions: TypeAlias = Generator[Action, Any, T]
 
@@ -212,6 +211,7 @@ class RoundInterpreter:
         self.carried = CarriedExchanges(self.exchanger, settings.max_staleness)
         if settings.max_staleness:
             algorithm.enable_carrying()
+        self.screening = Screening(algorithm, Witnesses(coordination))
         self.origin = 0.0
         self.is_stopping = self.is_sum_broken = False
         self.views = Views(coordination, algorithm.state_id) if isinstance(algorithm, RingAlgorithm) else None
@@ -314,7 +314,11 @@ class RoundInterpreter:
                 break
             answer = yield from self._execute(step)
         self.gradients = None
-        coordination.publish_anomaly(algorithm.anomaly, self._now)
+        coordination.publish_anomaly(algorithm.anomaly or self.screening.verdict, self._now)
+        if (
+            healthy := algorithm.outliers.take_healthy_model(plan.peer, coordination.members.is_quarantined)
+        ) is not None:
+            yield Compute(partial(algorithm.continue_with, healthy))
         self.carried.rounds_trained += step.accumulated.num_samples > 0
         if step.dropped:
             self._driver.revoke(step.dropped, "dropped")
@@ -424,7 +428,28 @@ class RoundInterpreter:
         self.accumulating += self._now - opened_at
         done: Accumulated = yield CloseBatch(reason)
         self.gradients = done
-        return done._replace(closed_at=self._now)
+        done = done._replace(closed_at=self._now)
+        if done.num_samples and self.screening.is_enabled:
+            done = self.gradients = yield from self._screen(done)
+        return done
+
+    def _screen(self, done: Accumulated) -> Actions[Accumulated]:
+        """Return this peer's update, or an empty one if it must be withheld."""
+        screening, state, started = self.screening, self._algorithm.state, self._now
+        yield Compute(partial(screening.measure, done))
+        self.mixing += self._now - started
+        screening.publish(started := self._now)
+        until = started + self.settings.bounds.shortest / 2  # before the deadline of any neighbour
+        while screening.is_in_doubt() and self._now < until:
+            self.check_stop()
+            yield WaitForChange(until)
+        self._count_wait(-1, started)
+        state.is_withholding = not screening.admits(self._plan.round)
+        if not state.is_withholding:
+            return done
+        empty: Accumulated = yield Compute(partial(withheld, done))
+        self._driver.revoke(done.num_samples, "dropped")
+        return empty
 
     def _accumulate_and_exchange(self, effect: Both) -> Actions[tuple[Accumulated, Inbox | MixResult]]:
         finish: Actions[Inbox | MixResult]
@@ -491,7 +516,7 @@ class RoundInterpreter:
             # A transfer that begins only now gets the time that it would have had during the computation.
             yield from self._wait_for_models(self.accumulating / (GRACE_FRACTION if has_waited else 1.0))
             while (copy := carried.next_copy()) is not None:
-                yield CopyVector(*copy)
+                yield Compute(partial(copy[1].copy_, copy[0]))
                 carried.use_copy(*copy)
             carried.carry()
         return carried.collect(self._plan.round, self._deadlines.observe)

@@ -5,9 +5,8 @@ x_j counts only if
 
     ||x_i - x_j||  <=  MULTIPLE * (median of the last RECENT distances on this link)
 
-or if the distance is less than the fraction SMALL of the norm of the vectors. The second rule is necessary because correct models can be
-nearly equal at first, for instance after one peer has copied the model of the other one, and later differ a hundred times more. This is
-harmless.
+or if the distance is at most PLAUSIBLE times the smaller norm. Healthy models can be that far apart after a host was suspended.
+This check catches corrupt vectors. Faulty updates never enter a model (screening.py).
 
 On a new link there is no median yet. The smaller one of ||x_i|| and ||x_j|| is used instead. Some algorithms exchange a second vector, for
 instance a change of the model. This vector has its own median. On a new link, its norm is added to that of the model. If two vectors are
@@ -17,29 +16,30 @@ equal except for rounding, their distance is not used for the median, because it
 earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
 refusal, both ends add the weight of the edge to their own weight, and the mean of all models does not change.
 
-**The limit increases** after refusals: by a factor of (1 + r)^2 after r refusals in a row. Suppose that the model of a correct peer is a
-hundred times farther away than usual, because its host was suspended. Then it is mixed again after two refusals. A model with elements of
-1e4 is refused for hundreds of rounds. In this time, the status page and an alert report that its peer loses all exchanges.
+**Refusals never raise the limit.** A peer returns by copying the model of a neighbour that it keeps refusing. It does so only if it is the
+odd one out: it is quarantined, or at least two healthy neighbours refuse it and none accepts it.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
+import torch
 from torch import Tensor
 
 from grapevine.protocols.gossip.effects import Inbox
 from grapevine.wire.compression import pieces
 
-#: `python bench/outliers.py` measures the distances in normal runs.
 MULTIPLE: Final = 16.0
 RECENT: Final = 5
-SMALL: Final = 0.25
+PLAUSIBLE: Final = 4.0
+#: A peer copies a model only after this many refusals.
+PATIENCE: Final = 3
 #: A distance of up to this fraction of the vectors' norm counts as a rounding error.
 ROUNDING: Final = 1e-5
 
@@ -55,14 +55,14 @@ OUTLIER: Final = "outlier"
 
 @dataclass(slots=True)
 class _History:
-    """The recent accepted distances to one neighbour for one kind of vectors, and the number of refusals since then.
+    """The recent accepted distances to one neighbour for one kind of vectors.
 
     Attributes:
-        sizes: The norms of (the own vector, that of the neighbour), measured when there was no earlier distance.
+        sizes: The norms of (the own vector, that of the neighbour), measured when there was no earlier distance, and after a refusal.
     """
 
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
-    refusals: int = 0
+    was_refused: bool = False
     sizes: tuple[float, float] = (0.0, 0.0)
 
 
@@ -72,6 +72,9 @@ class Outliers:
     def __init__(self) -> None:
         self._histories: dict[int, dict[int, _History]] = {}  # by neighbour and kind
         self._accepted: list[float] = []
+        self._refusals: Counter[int] = Counter()  # by neighbour, since any model was accepted
+        self._sources: list[int] = []  # the neighbours whose next model this peer copies
+        self._copy: list[Tensor] = []
 
     def forget(self, peer: int) -> None:
         """Delete the earlier distances to a neighbour. Both ends call this before the first exchange over a new link."""
@@ -107,36 +110,48 @@ class Outliers:
         histories = self._histories.setdefault(peer, {})
         history = histories.setdefault(kind, _History())
         between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())
+        measures_sizes, copy = history.was_refused or not history.recent, []
         for mine, theirs in vectors:
             between.add(theirs - mine)
-            if not history.recent:
+            if measures_sizes:
                 sizes[0].add(mine.clone())
                 sizes[1].add(theirs.clone())
+            if kind == MODELS and peer in self._sources and not self._copy:
+                copy.append(theirs.clone())
         distance = between.root()
         if not math.isfinite(distance):
             return CORRUPT
-        if not history.recent:
+        if measures_sizes:
             history.sizes = sizes[0].root(), sizes[1].root()
         is_rounding = distance <= ROUNDING * min(history.sizes)
-        size = _size(histories.values())
-        if not is_rounding and self._is_far(distance, size, history):
-            return OUTLIER
-        if kind == MODELS:
+        history.was_refused = not is_rounding and _is_far(distance, _size(histories.values()), history)
+        if kind == MODELS and history.was_refused:
+            self._refusals[peer] += 1
+            self._copy += copy
+        elif kind == MODELS:
             self._accepted.append(distance)
-        return None
+            self._refusals.clear()
+        return OUTLIER if history.was_refused else None
 
-    def _is_far(self, distance: float, size: float, history: _History) -> bool:
-        """Return whether a distance is much greater than usual, and store it for later decisions.
+    def take_healthy_model(self, own: int, is_quarantined: Callable[[int], bool]) -> Tensor | None:
+        """Return the refused model [d] with which the peer `own` must continue, if any. Call this after each round."""
+        copy, self._copy = self._copy, []
+        healthy = [j for j, count in self._refusals.items() if count >= PATIENCE and not is_quarantined(j)]
+        self._sources = healthy if len(healthy) > 1 or (healthy and is_quarantined(own)) else []
+        if not (copy and self._sources):
+            return None
+        self._refusals.clear()
+        self._sources = []
+        return torch.cat(copy)
 
-        Args:
-            size: The norm of the vectors.
-        """
-        usual = median_low(history.recent) if history.recent else size
-        is_far = distance > max(MULTIPLE * usual * (1 + history.refusals) ** 2, SMALL * size)
-        history.refusals = history.refusals + 1 if is_far else 0
-        if not (is_far and usual):  # if the usual distance is 0, the first other one replaces it
-            history.recent.append(distance)
-        return is_far
+
+def _is_far(distance: float, size: float, history: _History) -> bool:
+    """Return whether a distance is much greater than usual for vectors of this norm, and store it for later decisions."""
+    usual = median_low(history.recent) if history.recent else size
+    is_far = distance > max(MULTIPLE * usual, PLAUSIBLE * size)
+    if not (is_far and usual):  # if the usual distance is 0, the first other one replaces it
+        history.recent.append(distance)
+    return is_far
 
 
 def _size(all_kinds: Iterable[_History]) -> float:

@@ -38,7 +38,7 @@ class Quarantine:
     """Judges the contributions of each round. Peers that observe the same sizes reach the same verdicts.
 
     Args:
-        reason: What the sizes measure: "gradient" or "update".
+        reason: What the sizes measure: "gradient", "update" or "buffers".
 
     Attributes:
         verdicts: The quarantined and the disputed peers.
@@ -61,6 +61,9 @@ class Quarantine:
     def limit(self) -> float:
         """The size above which a contribution is an outlier."""
         return max(MULTIPLE * self.reference, PEAK_MULTIPLE * self._peak) or math.inf
+
+    def is_suspect(self, peer: int) -> bool:
+        return peer in self._suspects
 
     def is_quarantined(self, peer: int) -> bool:
         return peer in self.verdicts and self.verdicts[peer].is_quarantined

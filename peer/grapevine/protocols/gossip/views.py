@@ -121,7 +121,9 @@ class Views:
             return []
         # Sorted by the distance from this peer, so that several peers copy from different ones.
         peer, num_slots = self._coordination.peer, self._coordination.members.num_slots
-        return sorted(self.sources, key=lambda slot: (slot - peer) % num_slots)
+        return sorted(
+            self._coordination.members.prefer_healthy(self.sources), key=lambda slot: (slot - peer) % num_slots
+        )
 
     def state_is_whole(self) -> None:
         """Handle the end of a round or of a copy. After this, the training state of this peer must not change until the next all-reduce."""

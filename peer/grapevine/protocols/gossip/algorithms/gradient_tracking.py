@@ -159,9 +159,9 @@ class GradientTracking(Algorithm):
         state.end_round(plan.round)
         direction = scaled(done.grad_sum, self.contribution_scale(done))
         g = direction[: tracker.numel()]
-        if done.num_samples:
+        if done.num_samples or state.is_withholding:
             tracker.add_(g).sub_(self.gradient)
             self.gradient.copy_(g)
         g.copy_(tracker)
-        if done.num_samples or tracker.any():
+        if not state.is_withholding and (done.num_samples or tracker.any()):  # its learning rate may be the fault
             state.optimizer.step(direction, state.samples_clock)

@@ -29,6 +29,7 @@ class SharedBatch(Algorithm):
     sums_gradients = True
     has_rounds = False
     shares_batches = True
+    screens_updates = False
     saved_attributes = ("position",)
 
     def __init__(self, state: PeerState) -> None:
