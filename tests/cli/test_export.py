@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 
 from grapevine.checkpoints.checkpoints import files_of
+from grapevine.checkpoints.snapshot import read
 from grapevine.cli.export import export_checkpoints, export_running
 from grapevine.system.exit_codes import ConfigError
 from tests.daemon.rig import Rig, config
@@ -53,6 +55,17 @@ def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> 
     export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
     exported = load_file(tmp_path / "model")["0.weight"].flatten()
     torch.testing.assert_close(exported, torch.stack(models[::2]).mean(dim=0)[: exported.numel()])
+
+
+@pytest.mark.parametrize("faulty", [0, 1])
+def test_a_quarantined_peer_is_not_in_the_mean(tmp_path: Path, faulty: int) -> None:
+    _, models = train(**settings(tmp_path, task=TASK))
+    saved = read(file := files_of(tmp_path, faulty)[-1])
+    saved = replace(saved, settings={**saved.settings, "quarantined": True}, model=saved.model + 100)
+    file.write_bytes(saved.pack().numpy().tobytes())
+    export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
+    exported = load_file(tmp_path / "model")["0.weight"].flatten()
+    torch.testing.assert_close(exported, ((models[1 - faulty] + models[2]) / 2)[: exported.numel()])
 
 
 def test_if_all_checkpoints_are_damaged_the_error_has_their_number(tmp_path: Path) -> None:

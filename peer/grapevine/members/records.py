@@ -212,7 +212,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
         "stalled_edges": len(member.stalled_edges) <= MAX_BROKEN_LINKS,
         "anomaly": member.anomaly is None or member.anomaly.is_valid(num_slots),
-        "update_sizes": len(member.update_sizes) in (0, 2) and all(size >= 0 for size in member.update_sizes),
+        "update_sizes": len(member.update_sizes) in (0, 3) and all(size >= 0 for size in member.update_sizes),
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
         "loop": member.loop is NO_LOOP or member.loop.is_valid,
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),

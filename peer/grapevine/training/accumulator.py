@@ -107,6 +107,7 @@ class _Pending:
     loss_sum: float = 0.0
     read_rounds: list[int] = field(default_factory=list)
     num_failed: int = 0
+    gradient_norm: float = 0.0
 
 
 @dataclass(slots=True)
@@ -355,6 +356,8 @@ class Accumulator:
         """Make a local step if a batch is complete, or if the round closes."""
         pending = self._pending
         if local is not None and self.is_open and pending.batch_chunks >= (1 if closes else local.batch_chunks):
+            if self._dim and not pending.gradient_norm:
+                pending.gradient_norm = float(torch.dot(self._front, self._front).sqrt()) / local.batch_size
             local.step(self._front, pending.batch_samples, pending.num_samples)
             pending.batch_chunks = pending.batch_samples = 0
 
@@ -389,7 +392,8 @@ class Accumulator:
         fresh = done.read_rounds.count(round) == num_chunks
         staleness = (0,) * num_chunks if fresh else tuple([round - read for read in done.read_rounds])
         grad_sum, displacement = (self._back, None) if local is None else (self._nothing, self._back)
-        return Accumulated(grad_sum, done.num_samples, num_chunks, done.loss_sum, staleness, reason, displacement)
+        work = done.num_samples, num_chunks, done.loss_sum, staleness
+        return Accumulated(grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm)
 
     def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
         """Reclassify samples that `close` returned as `abandoned` or `dropped`, because no update used them."""

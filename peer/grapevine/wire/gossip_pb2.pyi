@@ -1115,7 +1115,7 @@ class Member(_message.Message):
 
     @_builtins.property
     def update_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
-        """None, or the largest sizes of the member's recent updates of its parameters and its buffers."""
+        """None, or the largest sizes of the member's recent updates of its parameters and its buffers, and of its local gradients."""
 
     def __init__(
         self,

@@ -109,8 +109,8 @@ def test_a_difference_of_the_size_of_the_models_is_always_accepted() -> None:
 
 def test_a_second_vector_has_its_own_median() -> None:
     outliers = used_to(0.1)
-    assert outliers.refusal(3, *at(5.0), CHANGES) is None
-    assert outliers.refusal(3, *at(5.0)) == OUTLIER
+    assert outliers.refusal(3, *at(9.0), CHANGES) is None
+    assert outliers.refusal(3, *at(9.0)) == OUTLIER
 
 
 @pytest.mark.parametrize("d", [1, 63, 1000, PIECE, 2 * PIECE + 17])

@@ -258,6 +258,7 @@ class Accumulated(NamedTuple):
         displacement: With a script or local steps, the change of the model [d] by the trainer's optimizer steps. Otherwise None.
         closed_at: When the trainer stopped, in seconds on the peer's clock.
         weight: The factor by which a script's `displacement` is already scaled for its share of the data.
+        gradient_norm: With a task's local steps, the norm of the first step's gradient sum, divided by the batch size. Otherwise 0.
     """
 
     grad_sum: Tensor
@@ -269,6 +270,7 @@ class Accumulated(NamedTuple):
     displacement: Tensor | None = None
     closed_at: float = 0.0
     weight: float = 1.0
+    gradient_norm: float = 0.0
 
     def without_samples(self) -> Accumulated:
         """Return the same report without the samples. Use it if they are in no update of the model."""

@@ -4,7 +4,8 @@ A peer publishes the size of its recent updates, and compares each new one with 
 It withholds an outlier, and in quarantine all updates. To the algorithm, it is then a straggler without samples. So the peers need no
 agreement, the graph stays connected, and the peer's model remains an average of healthy ones.
 
-Parameters and buffers have separate sizes, because BatchNorm hides unnormalized inputs from the gradients.
+Parameters and buffers have separate sizes, because BatchNorm hides unnormalized inputs from the gradients. So do the gradients of a
+task's local steps, because Adam hides their scale from the update.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ HARMLESS: Final = 0.25
 #: The norm of a sum of n gradients or steps grows between sqrt(n), if they are noise, and n. Sizes are divided by this power of n.
 GROWTH: Final = 0.75
 
-#: The sizes of an update of the parameters, and of the buffers. Empty if they are unknown.
+#: The sizes of an update of the parameters, of the buffers, and of a local gradient. Empty if they are unknown.
 Sizes = tuple[float, ...]
 
 
@@ -69,19 +70,20 @@ class Screening:
         self._state = state = algorithm.state
         self.is_enabled = algorithm.screens_updates and state.quarantines and state.params.numel() > 0
         self._algorithm = algorithm
-        self._judges = Quarantine("update"), Quarantine("buffers")
+        self._judges = Quarantine("update"), Quarantine("buffers"), Quarantine("gradient")
         self._recent: deque[Sizes] = deque(maxlen=WINDOW)
-        self._published: Sizes = (0.0, 0.0)
-        self._peaks: Sizes = (0.0, 0.0)
+        self._published: Sizes = (0.0, 0.0, 0.0)
+        self._peaks = self._published
         self._norms: Sizes = ()  # of the model's parameters and buffers at the first update
         self._is_first_and_large = self._was_outlier = False
 
     @property
     def verdict(self) -> Anomaly | None:
-        update, buffers = (judge.verdicts.get(self._state.peer) for judge in self._judges)
-        if buffers is None or (update is not None and update.is_quarantined):
-            return update
-        return buffers._replace(ratio=buffers.ratio**2)
+        """The verdict on this peer, including that of the algorithm. A quarantine comes before a dispute."""
+        update, buffers, gradient = (judge.verdicts.get(self._state.peer) for judge in self._judges)
+        buffers = buffers and buffers._replace(ratio=buffers.ratio**2)
+        verdicts = [each for each in (self._algorithm.anomaly, update, buffers, gradient) if each is not None]
+        return max(verdicts, key=lambda each: each.is_quarantined, default=None)
 
     def measure(self, done: Accumulated) -> None:
         """Compute the sizes of an update with samples, as if it had one full batch."""
@@ -97,8 +99,9 @@ class Screening:
             harm, buffers = self._norms_of(done.displacement)
             params, buffers = max(harm / divisor, NEGLIGIBLE * norms[0]), buffers / divisor
         self._is_first_and_large = is_first and (harm > HARMLESS * norms[0] or buffers > norms[1])
+        gradient = done.gradient_norm / min(batches, 1.0) ** GROWTH
         # Variances grow with the square of the inputs.
-        self._recent.append((params, math.sqrt(max(buffers, NEGLIGIBLE * norms[1]))))
+        self._recent.append((params, math.sqrt(max(buffers, NEGLIGIBLE * norms[1])), gradient))
 
     def publish(self, now: float) -> None:
         """Publish the largest recent sizes. Only a new peak can't wait for the next heartbeat, and a run has few of them."""
@@ -132,7 +135,7 @@ class Screening:
                 for j in others:  # each judges itself
                     judge.clear(j)
         self._was_outlier = any(judge.is_suspect(peer) for judge in self._judges) or not is_admitted
-        return is_admitted
+        return is_admitted and not ((verdict := self.verdict) and verdict.is_quarantined)
 
     def _learning_rate(self) -> float:
         """Return the rate with which this peer applies its gradient, without warm-up and decay, or 1 if a parameter server does so."""

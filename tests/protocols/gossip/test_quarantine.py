@@ -1,0 +1,47 @@
+"""The detector of faulty peers: which sizes lead to which verdicts."""
+
+from __future__ import annotations
+
+import math
+
+from grapevine.members.anomaly import Anomaly
+from grapevine.protocols.gossip.quarantine import PROBATION, STRIKES, WINDOW, Quarantine
+
+
+def observe(judge: Quarantine, *sizes: float, rounds: int = 1) -> set[int]:
+    return [judge.observe(round, dict(enumerate(sizes))) for round in range(rounds)][-1]
+
+
+def test_a_quarantine_lasts_until_the_probation_is_over() -> None:
+    judge = Quarantine("update")
+    assert observe(judge, 100, 1, 1, rounds=10 * WINDOW) == {0}
+    assert judge.verdicts == {0: Anomaly(0, "update", 100, 0)}
+    assert observe(judge, 0, 1, 1, rounds=PROBATION) == {0}, "rounds without a contribution prove nothing"
+    assert observe(judge, 1, 1, 1, rounds=PROBATION - 1) == {0}
+    assert (observe(judge, 1, 1, 1), judge.verdicts) == (set(), {})
+
+
+def test_a_single_spike_costs_only_its_round() -> None:
+    judge = Quarantine("update")
+    assert observe(judge, 1, 1, 15) == observe(judge, 1, 1, math.nan) == {2}
+    assert (observe(judge, 1, 1, 1), judge.verdicts) == (set(), {})
+
+
+def test_a_size_that_was_usual_earlier_is_no_outlier() -> None:
+    judge = Quarantine("update")
+    observe(judge, 1, 1, 1)
+    assert observe(judge, 1e-4, 1e-4, 2, rounds=2 * WINDOW) == set()
+
+
+def test_two_peers_have_no_majority_unless_one_is_not_finite() -> None:
+    judge = Quarantine("update")
+    assert observe(judge, 1, 100) == set()
+    assert judge.verdicts[1].opponents == (0,)
+    assert observe(judge, 1, math.inf, rounds=STRIKES) == {1}
+    assert judge.is_quarantined(1)
+
+
+def test_a_faulty_peer_does_not_set_the_limit_while_the_others_are_late() -> None:
+    judge = Quarantine("update")
+    observe(judge, 100, 0, 0)
+    assert observe(judge, 100, 1, 1) == observe(judge, 100, 0, 0, rounds=WINDOW) == {0}

@@ -1,0 +1,90 @@
+"""Real peers in virtual time, one of which computes gradients that are far too large for a while."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import cast
+from unittest.mock import patch
+
+import pytest
+import torch
+
+from grapevine.checkpoints.snapshot import unpack
+from grapevine.daemon.peer import Peer
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.quarantine import PROBATION
+from tests.daemon.rig import config
+from tests.daemon.tasks import NUM_INPUTS, Linear
+from tests.virtual.cluster import VirtualCluster
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.schedule import Schedule
+from tests.virtual.trainer import in_virtual_time
+
+USUAL = ("dpsgd", "ring-all-reduce", "relay")
+OTHERS = [name for name, kind in ALGORITHMS.items() if kind.screens_updates and name not in USUAL]
+
+
+@asynccontextmanager
+async def running(**options: object) -> AsyncIterator[list[Peer]]:
+    chosen = config(chunks=1, chunk_seconds=0.05, max_rounds=100_000, **options)
+    cluster = VirtualCluster(Schedule(0, chosen, (), 0.002, False), cast(VirtualLoop, asyncio.get_running_loop()))
+    try:
+        yield [cluster.start(i).peer for i in range(chosen.peers)]
+        for daemon in cluster.daemons:
+            daemon.peer.request_stop("the test is over")
+        for daemon in cluster.daemons:
+            await cluster.end(daemon)
+    finally:
+        await cluster.clean_up()
+
+
+async def train(peer: Peer, rounds: int) -> None:
+    goal = peer.totals.rounds + rounds
+    async with asyncio.timeout(30):
+        while peer.totals.rounds < goal:
+            await asyncio.sleep(0.05)
+
+
+def named_by(peer: Peer) -> list[int]:
+    return [j for j, held in peer.control.coordination.members.held.items() if held.member.anomaly]
+
+
+@pytest.mark.parametrize(
+    ("options", "healthy_rounds"),
+    [
+        *(({"algorithm": name, "peers": 3}, 0) for name in USUAL),
+        ({"algorithm": "matcha"}, 10),
+        ({"optimizer": "adam", "lr": 0.1, "local_steps": 2, "peers": 3}, 10),
+        pytest.param({"peers": 12}, 0, marks=pytest.mark.nightly),
+        *(pytest.param({"algorithm": name}, 0, marks=pytest.mark.nightly) for name in OTHERS),
+    ],
+    ids=str,
+)
+@in_virtual_time
+async def test_a_faulty_peer_is_named_does_no_harm_and_returns(options: dict[str, object], healthy_rounds: int) -> None:
+    async with running(**options) as peers:
+        faulty, loss = peers[1], peers[1].task.loss
+        await train(faulty, healthy_rounds)
+        with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
+            await train(faulty, 8)
+            assert [named_by(peer) for peer in peers] == [[1]] * len(peers)
+            solution = torch.arange(1.0, NUM_INPUTS + 1)
+            assert all((peer.runner.master.params[:-1] - solution).norm() < 1.1 * solution.norm() for peer in peers)
+            assert 1 not in peers[0].control.coordination.sources()
+            assert unpack((await faulty.snapshots.take()).numpy().tobytes()).is_quarantined
+        await train(faulty, 2 * PROBATION)
+        assert not any(map(named_by, peers))
+
+
+class Restarting(Linear):
+    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
+        return 1e-6 if samples < 400 else 1.0
+
+
+@in_virtual_time
+async def test_a_jump_of_the_common_schedule_discards_nothing() -> None:
+    async with running(task=f"{__name__}:Restarting", local_steps=2, straggler=("2=5x",)) as peers:
+        await train(peers[0], 20)
+        assert [peer.parts.trainer.samples.dropped for peer in peers] == [0] * len(peers)
