@@ -140,7 +140,7 @@ def test_the_report_has_the_wasted_share_and_the_share_of_a_slow_peer(peers: int
 def test_the_least_share_is_zero_if_a_peer_never_contributes() -> None:
     """All peers are equally fast, and the server does not wait for the last gradient. It receives them in the order of the peers' numbers.
     So it never uses the gradient of the last peer."""
-    report = simulate(config(algorithm="sync-sgd", task="timing", backup_workers=1, max_rounds=20, chunk_seconds=0.01))
+    report = simulate(config(algorithm="sync-sgd", task="digits", backup_workers=1, max_rounds=20, chunk_seconds=0.01))
     assert [row["data_share"] for row in report["peers"]] == [pytest.approx(4 / 3)] * 3 + [0.0]
     assert [row["sample_share"] for row in report["peers"]] == [pytest.approx(1 / 3)] * 3 + [0.0]
     assert report["sample_skew"] == pytest.approx(4 / 3)

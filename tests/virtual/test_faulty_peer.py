@@ -68,7 +68,7 @@ async def test_a_faulty_peer_is_named_does_no_harm_and_returns(options: dict[str
         faulty, loss = peers[1], peers[1].task.loss
         await train(faulty, healthy_rounds)
         with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
-            await train(faulty, 8)
+            await train(faulty, 3 * len(peers))
             assert [named_by(peer) for peer in peers] == [[1]] * len(peers)
             solution = torch.arange(1.0, NUM_INPUTS + 1)
             assert all((peer.runner.master.params[:-1] - solution).norm() < 1.1 * solution.norm() for peer in peers)
