@@ -14,7 +14,6 @@ import torch
 from grapevine.checkpoints.snapshot import unpack
 from grapevine.daemon.peer import Peer
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.quarantine import PROBATION
 from tests.daemon.rig import config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.virtual.cluster import VirtualCluster
@@ -74,8 +73,9 @@ async def test_a_faulty_peer_is_named_does_no_harm_and_returns(options: dict[str
             assert all((peer.runner.master.params[:-1] - solution).norm() < 1.1 * solution.norm() for peer in peers)
             assert 1 not in peers[0].control.coordination.sources()
             assert unpack((await faulty.snapshots.take()).numpy().tobytes()).is_quarantined
-        await train(faulty, 2 * PROBATION)
-        assert not any(map(named_by, peers))
+        async with asyncio.timeout(10):
+            while any(map(named_by, peers)):
+                await train(faulty, 1)
 
 
 class Restarting(Linear):

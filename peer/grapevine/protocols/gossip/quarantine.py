@@ -83,8 +83,10 @@ class Quarantine:
             self._peak = max(self._peak, median)
         limit = self.limit
         normal = sorted(j for j in latest if latest[j] < limit)
-        has_majority = 2 * len(normal) > len(sizes)
-        is_tied = bool(normal) and 2 * (len(latest) - len(normal)) >= len(sizes)
+        has_majority = 2 * len(normal) > len(latest)
+        # A peer that has not contributed yet may still break a tie, but some never do.
+        num_voters = len(sizes) if len(self._medians) < WINDOW else len(latest)
+        is_tied = bool(normal) and 2 * (len(latest) - len(normal)) >= num_voters
         excluded = set()
         for peer, size in sizes.items():
             if size >= limit:
