@@ -6,7 +6,7 @@
     python bench/sites.py --table                     # execute nothing
 
 Each site is a separate command on the loopback interface. This host should be otherwise idle. The benchmark needs the Debian package
-dataset-fashion-mnist, and installs Flower into the folder `build`.
+dataset-fashion-mnist, and installs Flower into the folder `build`. A run fails if a site is quarantined.
 """
 
 from __future__ import annotations
@@ -141,6 +141,9 @@ def with_grapevine(row: Row, script: Sequence[str], folder: Path, count: int = S
                 processes[KILLED_SITE], must_kill = start(commands[KILLED_SITE], ONE_THREAD, folder, KILLED_SITE), False
     if must_kill or not sent:
         raise RunFailed("no site was killed" if must_kill else "the metrics have no bytes")
+    for site in range(count):
+        if found := re.search(r".*quarantine.*", (folder / f"{site}.err").read_text()):
+            raise RunFailed(f"an honest site was quarantined: {found[0]}")
     missing = re.findall(r"were missing .*", (folder / "0.err").read_text())
     return {**printed(folder, count), "bytes": sent, "lines": 0, "missing": missing}
 

@@ -3,7 +3,7 @@
     python bench/unequal_sites.py --insert          # three seeds, into docs/reference/results.md; about ten minutes
     python bench/unequal_sites.py --seeds 1 --ratios 1:10 --options="--algorithm dpsgd" --arguments="--optimizer sgd"
 
-Each site is a separate command. The benchmark needs the Debian package dataset-fashion-mnist.
+Each site is a separate command, and a quarantined one is an error. The benchmark needs the Debian package dataset-fashion-mnist.
 """
 
 from __future__ import annotations

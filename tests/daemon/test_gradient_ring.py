@@ -48,7 +48,8 @@ def run_round(sites: list[Site], lost_at: int = -1) -> None:
     """lost_at: the last site is lost in this exchange."""
     answer: Any = None
     effects: list[Any]
-    rounds, view = [each.ring.round(answer) for each in sites], View(0, (*range(len(sites)),))
+    plan = Mock(round=sites[0].log.newest[0])
+    rounds, view = [each.ring.round(plan) for each in sites], View(0, (*range(len(sites)),))
     while not isinstance((effects := [advance(each, answer) for each in rounds])[0], Update):
         if isinstance(effects[0], Accumulate | GetView):
             answer = view if isinstance(effects[0], GetView) else Accumulated(torch.zeros(0), 1, 1, 0.0, (), "")

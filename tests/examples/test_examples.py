@@ -108,6 +108,7 @@ def test_sites_with_opacus_learn_all_kinds_within_their_privacy_budget(tmp_path:
     assert float(accuracy) > 50
     assert [*map(float, re.findall(r"this site ([\d.]+)", outputs))] == pytest.approx([3.0] * 3, abs=0.02)
     assert "grapevine: warning" not in outputs
+    assert "quarantined" not in outputs
 
 
 def test_the_two_fashion_scripts_differ_only_in_the_lines_for_grapevine() -> None:

@@ -97,13 +97,27 @@ class MixGradient(NamedTuple):
 
     Attributes:
         opened: The round id from the last `MixedModel`.
-        samples: The number of samples behind the gradient.
+        samples: The number of samples behind the gradient; 0 only reports that the loop dropped a non-finite one.
         is_first: Whether it is the first gradient of a step.
     """
 
     opened: int
     samples: float
     is_first: bool
+
+
+class BaseSettings(NamedTuple):
+    """How a script configured an optimizer.
+
+    Attributes:
+        number: How many other optimizers have stepped before its first step; -1 if there is no optimizer yet.
+        rate: The highest learning rate that it had, or that its scheduler announces.
+        checksum: Identifies the other settings of its first step.
+    """
+
+    number: int = -1
+    rate: float = 0.0
+    checksum: int = 0
 
 
 class GradientReady(NamedTuple):
@@ -120,6 +134,7 @@ class GradientReady(NamedTuple):
         marks: `NUM_MARKS` values for detecting drift. Half are weights, and half are tensor norms.
         stride: This site contributes a batch to one in this many steps.
         should_freeze: Whether the site requests freezing BatchNorm, because its features differ too much from those of all sites.
+        base: The configuration of the optimizer.
     """
 
     key: SumKey
@@ -132,6 +147,7 @@ class GradientReady(NamedTuple):
     marks: tuple[float, ...] = ()
     stride: float = 1.0
     should_freeze: bool = False
+    base: BaseSettings = BaseSettings()
 
 
 class SpeedupReport(NamedTuple):
@@ -167,6 +183,7 @@ class StepsReport(NamedTuple):
         gain: The measured speedup.
         num_stepped: How many optimizers have stepped in the last step.
         rates: The learning rates that the script set for the first optimizers of a step.
+        base_rates: Their `BaseSettings.rate`.
         offer: A gradient to all-reduce, if any.
         keeps_training: Whether its steps still count after another site finishes (`--keep-training`).
         step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
@@ -187,6 +204,7 @@ class StepsReport(NamedTuple):
     gain: SpeedupReport = SpeedupReport()
     num_stepped: int = 0
     rates: tuple[float, ...] = ()
+    base_rates: tuple[float, ...] = ()
     offer: GradientReady | None = None
     keeps_training: bool = False
     step_seconds: float = 0.0
@@ -229,6 +247,7 @@ class MixedModel(NamedTuple):
         last: For sites: the step count at which another site ended its loop.
         rates: For sites: each optimizer's highest learning rate among the largest other sites; empty while this site's own schedule
             applies.
+        is_outvoted: For sites: whether `rates` also replace higher ones of this site.
         work: For sites: this site's fraction of the total work.
         sum: With gradient all-reduce: the reply to a `GradientReady`.
         applied: With gradient all-reduce: the last all-reduce that the new model includes.
@@ -249,6 +268,7 @@ class MixedModel(NamedTuple):
     began_at: float = 0.0
     last: int | None = None
     rates: tuple[float, ...] = ()
+    is_outvoted: bool = False
     work: float = 1.0
     sum: AllReduceResult | None = None
     applied: SumKey | None = None

@@ -10,6 +10,8 @@ REASONS: Final = {
     "update": "its updates are {ratio} times as large as those of {others}",
     "buffers": "its buffers, such as BatchNorm statistics, change {ratio} times as much as those of {others}",
     "learning_rate": "its learning rate is {ratio} times that of {others}",
+    "settings": "its optimizer settings differ from those of {others}",
+    "statistics": "the inputs of its normalization layers are {ratio} times as large as those of {others}",
     "nonfinite": "its updates are not finite",
 }
 MAX_OPPONENTS: Final = 8
@@ -23,6 +25,7 @@ class Anomaly(NamedTuple):
         ratio: The size of its contribution, divided by the usual size; 0 if it is not finite.
         since: The round of its first outlier.
         opponents: If no majority shows who is right, the peers from which it differs. It is then disputed, and still contributes.
+        is_outvoted: Whether the opponents are a majority after all. It then contributes, but trains with their optimizer settings.
     """
 
     peer: int
@@ -30,6 +33,7 @@ class Anomaly(NamedTuple):
     ratio: float
     since: int
     opponents: tuple[int, ...] = ()
+    is_outvoted: bool = False
 
     @property
     def is_quarantined(self) -> bool:

@@ -33,6 +33,7 @@ class LoopProgress(NamedTuple):
     size: float = 0.0
     max_stride: float = 0.0
     rates: tuple[float, ...] = ()
+    base_rates: tuple[float, ...] = ()
     num_left: int = 0
     frozen: int = 0
     private: int = 0
@@ -48,8 +49,10 @@ class LoopProgress(NamedTuple):
 
     @property
     def is_valid(self) -> bool:
-        numbers = (*self.rates, *(each for each in self if not isinstance(each, tuple)))
-        return len(self.rates) <= MAX_RATES and all(0 <= number <= MAX_COUNT for number in numbers)
+        numbers = (*self.rates, *self.base_rates, *(each for each in self if not isinstance(each, tuple)))
+        return max(len(self.rates), len(self.base_rates)) <= MAX_RATES and all(
+            0 <= number <= MAX_COUNT for number in numbers
+        )
 
 
 #: The progress of a peer that runs no gossip script.

@@ -140,16 +140,22 @@ def _decode(member: wire.Member) -> Member:
 
 
 def _encode_anomaly(anomaly: Anomaly) -> wire.Anomaly:
-    return wire.Anomaly(reason=anomaly.reason, ratio=anomaly.ratio, since=anomaly.since, opponents=anomaly.opponents)
+    return wire.Anomaly(
+        reason=anomaly.reason,
+        ratio=anomaly.ratio,
+        since=anomaly.since,
+        opponents=anomaly.opponents,
+        is_outvoted=anomaly.is_outvoted,
+    )
 
 
 def _decode_anomaly(peer: int, message: wire.Anomaly) -> Anomaly:
-    return Anomaly(peer, message.reason, message.ratio, message.since, tuple(message.opponents))
+    return Anomaly(peer, message.reason, message.ratio, message.since, tuple(message.opponents), message.is_outvoted)
 
 
 def _decode_loop(message: wire.LoopProgress) -> LoopProgress:
     loop = LoopProgress(*(getattr(message, name) for name in LoopProgress._fields))
-    return loop._replace(rates=tuple(loop.rates))
+    return loop._replace(rates=tuple(loop.rates), base_rates=tuple(loop.base_rates))
 
 
 def _decode_digest(digest: wire.Digest) -> Digest:

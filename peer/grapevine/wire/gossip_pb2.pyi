@@ -1163,12 +1163,15 @@ class Anomaly(_message.Message):
     RATIO_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     OPPONENTS_FIELD_NUMBER: _builtins.int
+    IS_OUTVOTED_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """"gradient", "update", "buffers", "learning_rate" or "nonfinite"."""
+    """"gradient", "update", "buffers", "statistics", "learning_rate", "settings" or "nonfinite"."""
     ratio: _builtins.float
     """The size of its contribution, divided by the usual size; 0 if it is not finite."""
     since: _builtins.int
     """The round of its first outlier."""
+    is_outvoted: _builtins.bool
+    """Whether the opponents are a majority, whose optimizer settings the member uses."""
     @_builtins.property
     def opponents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Without a majority, the members from which it differs. Empty if it is quarantined."""
@@ -1180,10 +1183,11 @@ class Anomaly(_message.Message):
         ratio: _builtins.float = ...,
         since: _builtins.int = ...,
         opponents: _abc.Iterable[_builtins.int] | None = ...,
+        is_outvoted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["opponents", b"opponents", "ratio", b"ratio", "reason", b"reason", "since", b"since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_outvoted", b"is_outvoted", "opponents", b"opponents", "ratio", b"ratio", "reason", b"reason", "since", b"since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1212,6 +1216,7 @@ class LoopProgress(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     MAX_STRIDE_FIELD_NUMBER: _builtins.int
     RATES_FIELD_NUMBER: _builtins.int
+    BASE_RATES_FIELD_NUMBER: _builtins.int
     NUM_LEFT_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
     PRIVATE_FIELD_NUMBER: _builtins.int
@@ -1271,6 +1276,10 @@ class LoopProgress(_message.Message):
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
 
+    @_builtins.property
+    def base_rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """The highest rate that each of them had, or that its scheduler announces."""
+
     def __init__(
         self,
         *,
@@ -1291,6 +1300,7 @@ class LoopProgress(_message.Message):
         size: _builtins.float = ...,
         max_stride: _builtins.float = ...,
         rates: _abc.Iterable[_builtins.float] | None = ...,
+        base_rates: _abc.Iterable[_builtins.float] | None = ...,
         num_left: _builtins.int = ...,
         frozen: _builtins.int = ...,
         private: _builtins.int = ...,
@@ -1302,7 +1312,7 @@ class LoopProgress(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

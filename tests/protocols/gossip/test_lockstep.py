@@ -79,8 +79,21 @@ def cosine(step: float) -> float:
     [(cosine, False), (lambda step: cosine(step + 0.9), False), (lambda step: cosine(step) / 10 ** (step > 50), True)],
 )
 def test_only_different_schedules_count_as_such(lead: int, other: Callable[[float], float], differs: bool) -> None:
-    rates = Rates()
+    rates = Rates(0)
     for step in range(3, 100):
         theirs = LoopProgress(steps=step + lead, rates=(other(step + lead),))
         highest = rates.highest(LoopProgress(steps=step, rates=(cosine(step),)), {1: theirs})
     assert highest == (theirs.rates if differs else ())
+
+
+@pytest.mark.parametrize("stride", [1.0, 2.0])
+@pytest.mark.parametrize("wrong", [10.0, 0.001])
+def test_no_site_adopts_an_outvoted_rate_even_after_the_majority_has_shrunk(wrong: float, stride: float) -> None:
+    faulty, healthy = Rates(0), Rates(1)
+    for step in range(1, 40):
+        common = LoopProgress(step, step, rates=(0.1,), base_rates=(0.1,), stride=stride, max_stride=stride)
+        odd = common._replace(rates=(wrong,), base_rates=(wrong,), stride=1.0)
+        third = {2: common} if step < 20 else {}
+        assert healthy.highest(common, {0: odd, **third}) == ()
+        used = faulty.highest(odd, {1: common, **third})
+    assert (used, faulty.is_outvoted, healthy.dissent.anomaly) == ((0.1,), True, None)

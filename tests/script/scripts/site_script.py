@@ -3,7 +3,8 @@
 larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
 sgd, fused: other optimizers. equal: as --weighting peers. manual: no DataLoader. clamp: the script limits its weights after each step.
 After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`, and with `hold` for the file go.
-stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite."""
+stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite.
+From this step on, the last site is faulty. pixels: its inputs are too large. nan: its loss is NaN. rate: its learning rate is too high."""
 
 from __future__ import annotations
 
@@ -82,6 +83,10 @@ def train_all_sites() -> None:
 def train(stop: int) -> None:
     for step, x in enumerate(batches(), 1):
         now = {name for name, value in given.items() if value == step and site == 1}
+        faults = {name for name, value in given.items() if 0 < value <= step and site == len(data) - 1}
+        if "rate" in faults:
+            optimizers[0].param_groups[0]["lr"] = 1.0
+        x.mul_(255 if "pixels" in faults else torch.nan if "nan" in faults else 1)
         model.zero_grad()
         scaler.scale(loss_of(x) * (torch.inf if "overflow" in now else 1)).backward()
         if given["clip"]:

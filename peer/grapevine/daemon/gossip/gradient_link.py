@@ -38,6 +38,9 @@ class GradientLink(ScriptLink):
         self._has_ended_skipping = False
         self._storing: asyncio.Task[None] | None = None
         trainer.is_awaited, self.end.of_script = lambda: ring.is_awaited, trainer.model
+        trainer.is_quarantined = lambda: (
+            host.config.peers > 2 and ring.anomaly is not None and ring.anomaly.is_quarantined
+        )
         copy = StateCopy(ring, host.snapshots, max(host.config.round_timeout, STUCK_SECONDS))
         host.snapshots.has_common_optimizer = True
         host.after_round = lambda: copy.after_round(host.control.round, time.monotonic())
@@ -62,6 +65,7 @@ class GradientLink(ScriptLink):
         if moved.leaves:
             return await self._end_loop()
         if offer is not None:
+            self._ring.see(offer)
             await self._keep_in_step(lambda: trainer.local_optimizer.is_new or offer.key[0] <= trainer.log.newest[0])
             self._ring.request = offer, slots
             self._host.control.state_changed.set()
@@ -106,6 +110,9 @@ class GradientLink(ScriptLink):
             await self._host.runner.off_loop(forget)
         trainer.had_other_model = False
         return reply
+
+    def _publish_dissent(self) -> None:
+        """Do nothing, because the ring votes in each round, and on all settings."""
 
     def _ask_for_report(self) -> None:
         """Do nothing, because the script already reports every gradient."""

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from grapevine.allreduce.pending import SlotGradients
 from grapevine.channel.gossip import SumKey
+from grapevine.daemon.gossip.gradient_screen import Screens
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 
 #: The key (step, AFTER) sorts after all reduced gradients of that step.
@@ -67,12 +68,14 @@ class SumLog:
         is_stale: Whether the script has missed a reduced gradient.
         since_saved: The serialized gradients since the script last saved its state. None if there were too many, or that state is outdated.
         frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
+        screens: The usual sizes of the gradients, and the verdicts on their senders.
     """
 
     def __init__(self, num_elements: int) -> None:
         self._limit = max(MAX_MODELS * num_elements, MIN_ELEMENTS)
         self.since_saved: list[Any] | None = None
         self.frozen_at = 0
+        self.screens = Screens()
         self._vectors: list[Tensor] = []
         self.begin((0, AFTER), [])
 

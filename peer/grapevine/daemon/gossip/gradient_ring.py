@@ -3,12 +3,17 @@
 A straggler's daemon participates without waiting for its script. So a round begins with a small all-reduce of headers, which tells all
 peers the step and the parameters to reduce. Each peer then contributes the gradients that its script has finished, and appends the mean to
 its log (gradient_log.py).
+
+The headers also have the sizes of the gradients, so a faulty peer withholds its own before the sum (gradient_screen.py). It keeps applying
+the mean of the others, and so has a healthy state when it returns.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import zlib
+from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -20,8 +25,9 @@ from grapevine.allreduce.contribution import Shapes
 from grapevine.allreduce.low_rank import LowRankCodec
 from grapevine.allreduce.pending import AccumulatedGradients, SlotGradients
 from grapevine.allreduce.rounding import FINE_BLOCK, FactorInt8Codec
-from grapevine.channel.gossip import NUM_MARKS, GradientReady, SumKey
+from grapevine.channel.gossip import NUM_MARKS, BaseSettings, GradientReady, SumKey
 from grapevine.daemon.gossip.gradient_log import Entry, SumLog
+from grapevine.daemon.gossip.gradient_screen import NOT_FINITE, Sizes, measure
 from grapevine.protocols.gossip.algorithm import (
     MAX_FLOAT32_INTEGER,
     PeerState,
@@ -34,6 +40,7 @@ from grapevine.protocols.gossip.algorithm import (
 from grapevine.protocols.gossip.algorithms.ring_all_reduce import RingAllReduce
 from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Effects, GetView, View
 from grapevine.protocols.gossip.ring import Ring
+from grapevine.protocols.gossip.scripts.settings_vote import Dissent, Vote, outvoted
 from grapevine.wire.compression import FP32, WireFormat
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import RoundPlan
@@ -81,6 +88,10 @@ class _Header(NamedTuple):
         stride: Its site contributes a batch to one in this many steps.
         marks: Sampled weights and tensor norms, which reveal diverged replicas.
         freezes: Whether its script asks to freeze BatchNorm, or the ring has decided that before.
+        checksum: Identifies its optimizer settings.
+        is_outvoted: Whether it lost the last vote on the settings.
+        base: The configuration of the optimizer that its script used last, so that a straggler votes too.
+        sizes: Those of the gradient with which its script waits.
     """
 
     is_stale: float
@@ -92,7 +103,22 @@ class _Header(NamedTuple):
     length: float = 0
     stride: float = 1
     freezes: float = 0
+    checksum: float = 0
+    is_outvoted: float = 0
+    is_quarantined: float = 0
+    base: BaseSettings = BaseSettings()
+    sizes: Sizes = Sizes()
     marks: Sequence[float] = (0.0,) * NUM_MARKS
+
+    def row(self) -> Tensor:
+        values = torch.tensor([*self[:-3], *self.base, *self.sizes, *self.marks])
+        return values.nan_to_num_().clamp_(-NOT_FINITE, NOT_FINITE)
+
+    @classmethod
+    def from_row(cls, row: list[float]) -> _Header:
+        base, sizes = len(cls._fields) - 3, -NUM_MARKS - len(Sizes._fields)
+        nested = BaseSettings._make(row[base:sizes]), Sizes._make(row[sizes:-NUM_MARKS]), row[-NUM_MARKS:]
+        return cls._make([*row[:base], *nested])
 
     @property
     def key(self) -> SumKey:
@@ -127,7 +153,10 @@ class GradientRing(RingAllReduce):
         self.request: tuple[GradientReady, list[int]] | None = None
         self.source: int | None = None
         self.has_drifted = False
-        self._stride = 1.0  # from the script's last `GradientReady`
+        self._stride, self._base = 1.0, BaseSettings()  # from the script's last `GradientReady`
+        self._votes: dict[int, Dissent] = {}  # by the index of the all-reduce within its step
+        self._number = 0  # the index of the script's last all-reduce
+        self._agreed: dict[int, str] = {}  # the last settings of the cluster, by the same index
         self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
         self._view, self._num_sums = View(-1, ()), 0
         self._staged = zeros(0)  # the weighted gradients, with room for the values that are all-reduced with them
@@ -146,6 +175,10 @@ class GradientRing(RingAllReduce):
         needs_copy = self._log.is_stale and self.state.different_data
         return (request := self.request) is not None and (needs_copy or request[0].key > self._log.newest)
 
+    def see(self, offer: GradientReady) -> None:
+        """Note the configuration of the script. A straggler votes with it, although it may never wait for a round."""
+        self._stride, self._base, self._number = offer.stride, offer.base, offer.key[1]
+
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done: Accumulated = yield Accumulate()
         self.source, view = None, (yield GetView())
@@ -154,79 +187,158 @@ class GradientRing(RingAllReduce):
                 self._codec.cache_clear()
             self._view, self._num_sums = view, 0
             try:
-                yield from self._attempt(done.num_samples)
+                yield from self._attempt(plan.round, done.num_samples)
                 break
             except RoundBroken as broken:
                 view = yield GetView(broken)
         num_members = max(len(self._view.members), 1)
         return Update(done, num_received=num_members - 1, divisor=num_members)
 
-    def _attempt(self, num_samples: int) -> Effects[None]:
-        request = self.request if self.is_awaited and not self._log.is_stale else None
-        headers, slots, num_samples = yield from self._gather(request, num_samples)
-        key = min((each.key for each in headers.values() if each.key[0]), default=None)
-        waiting = {j: each for j, each in headers.items() if each.key == key}
-        if key is not None:
-            chosen = max(waiting, key=lambda j: (-waiting[j].stride, waiting[j].rate))
+    def _attempt(self, round: int, num_samples: int) -> Effects[None]:
+        offer, wanted = self.request if self.request and self.is_awaited and not self._log.is_stale else (None, [])
+        own, text = self._take(wanted), self._proposal(offer)
+        try:
+            headers, slots, num_samples = yield from self._gather(self._header(offer, own, text), wanted, num_samples)
+            key = min((each.key for each in headers.values() if each.key[0]), default=None)
+            if key is None:
+                self._compare(headers, {}, ())
+                return
+            waiting = {j: each for j, each in headers.items() if each.key == key}
+            chosen, suspects = self._vote(round, headers, waiting)
             if not 0 <= (length := int(waiting[chosen].length)) <= MAX_SETTINGS or not slots:
                 raise RoundBroken(chosen, "corrupt")
-            text = request[0].settings.encode() if request and chosen == self.state.peer else bytes(length)
-            own = self._pending.take(slots, self._log.memory(sum(self._pending.sizes[slot] for slot in slots)))
-            try:
-                mean, settings = yield from self._average(own, text)
-            except RoundBroken:
+            if slots != wanted:
                 self._pending.put_back(own)
-                raise
-            if not self._log.frozen_at and any(each.freezes for each in headers.values()):
-                self._log.frozen_at = key[0]
-            self._log.append(Entry(key, mean, settings, not any(each.overflows for each in waiting.values())))
-            self.finished_in = self._view.id
-            self.state.samples_clock += max(num_samples, 1)
-        self._compare(headers, waiting)
+                own = self._take(slots)
+            excluded, late = self._screen(round, own, waiting)
+            mean, settings = yield from self._average(own, text if chosen == self.state.peer else bytes(length), late)
+        except RoundBroken:
+            self._pending.put_back(own)
+            raise
+        self._log.screens[slots[0]].late = dict(zip(headers, map(Sizes._make, late.tolist()), strict=True))
+        if not self._log.frozen_at and any(each.freezes for each in headers.values()):
+            self._log.frozen_at = key[0]
+        self._log.append(Entry(key, mean, settings, not any(each.overflows for each in waiting.values())))
+        self._agreed[key[1]], self.finished_in = settings, self._view.id
+        self.state.samples_clock += max(num_samples, 1)
+        self._compare(headers, waiting, suspects | excluded)
+
+    def _take(self, slots: list[int]) -> SlotGradients:
+        size = sum(self._pending.sizes[slot] for slot in slots)
+        return self._pending.take(slots, self._log.memory(size) if size else None)
+
+    def _measure(self, own: SlotGradients) -> Sizes:
+        cut = len(own.values) - self._pending.sizes[own.slots[-1]]
+        return measure(own.values[:cut], float(own.weights.max()), own.values[cut:])
+
+    def _is_outvoted(self, number: int) -> bool:
+        return number in self._votes and self._votes[number].is_outvoted
+
+    def _proposal(self, offer: GradientReady | None) -> bytes:
+        """Return the settings that this peer sends if it is chosen. A suspect, chosen if no other script waits, repeats the last ones."""
+        if offer is None:
+            return b""
+        is_suspect = self._is_outvoted(offer.key[1]) or self._log.screens.is_quarantined(self.state.peer)
+        return (self._agreed.get(offer.key[1], offer.settings) if is_suspect else offer.settings).encode()
+
+    def _header(self, offer: GradientReady | None, own: SlotGradients, text: bytes) -> _Header:
+        header, is_quarantined = _Header(self._log.is_stale), self._log.screens.is_quarantined(self.state.peer)
+        if offer is not None:
+            self.see(offer)
+            header = _Header(0, *divmod(offer.key[0], MAX_FLOAT32_INTEGER), offer.key[1])._replace(
+                overflows=offer.overflows and not is_quarantined,
+                rate=offer.rate,
+                length=len(text),
+                freezes=(offer.should_freeze and not is_quarantined) or self._log.frozen_at > 0,
+                checksum=zlib.crc32(text) % MAX_FLOAT32_INTEGER,
+                sizes=self._measure(own) if offer.is_finite or offer.overflows else Sizes(NOT_FINITE),
+                marks=offer.marks,
+            )
+        header = header._replace(is_outvoted=self._is_outvoted(self._number), is_quarantined=is_quarantined)
+        return header._replace(stride=self._stride, base=self._base)
 
     def _gather(
-        self, request: tuple[GradientReady, list[int]] | None, num_samples: int
+        self, header: _Header, slots: list[int], num_samples: int
     ) -> Effects[tuple[dict[int, _Header], list[int], int]]:
         """All-gather the headers. Return them by peer, with the slots that any script requested and the total number of samples."""
-        members, header, wanted = self._view.members, _Header(self._log.is_stale), zeros(len(self._shapes))
-        if request is not None:
-            offer, slots = request
-            digits, wanted[slots] = divmod(offer.key[0], MAX_FLOAT32_INTEGER), 1.0
-            header = _Header(0, *digits, offer.key[1], offer.overflows, offer.rate, len(offer.settings))
-            freezes = offer.should_freeze or self._log.frozen_at > 0
-            header = header._replace(stride=offer.stride, freezes=freezes, marks=offer.marks)
-            self._stride = offer.stride
-        own = torch.tensor([*header[:-1], *header.marks]).nan_to_num_().clamp_(-1e30, 1e30)
+        rows, wanted = self._rows(header.row()), zeros(len(self._shapes))
+        wanted[slots] = 1.0
+        yield from self._sum([rows, wanted, count := torch.tensor([float(num_samples)])])
+        headers = dict(zip(self._view.members, map(_Header.from_row, rows.tolist()), strict=True))
+        return headers, wanted.nonzero()[:, 0].tolist(), int(count)
+
+    def _rows(self, own: Tensor) -> Tensor:
+        """Return a matrix with a row for each member, whose all-reduce is an all-gather of `own`."""
+        members = self._view.members
         rows = zeros(len(members) * len(own)).view(len(members), -1)
         rows[members.index(self.state.peer)] = own
-        yield from self._sum([rows, wanted, count := torch.tensor([float(num_samples)])])
-        headers = [_Header._make([*row[:-NUM_MARKS], row[-NUM_MARKS:]]) for row in rows.tolist()]
-        return dict(zip(members, headers, strict=True)), wanted.nonzero()[:, 0].tolist(), int(count)
+        return rows
 
-    def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header]) -> None:
-        """Choose a peer to copy from (`source`) if the script missed reduced gradients, or diverged from the largest waiting site."""
-        peer, first = self.state.peer, min(waiting, key=lambda j: waiting[j].stride, default=None)
+    def _vote(self, round: int, headers: dict[int, _Header], waiting: dict[int, _Header]) -> tuple[int, set[int]]:
+        """Return the member whose settings all use, and the suspects: the outvoted and the quarantined ones.
+
+        The result depends only on the headers, so all members agree.
+        """
+        first = next(iter(waiting.values()))
+        bases = {j: each.base for j, each in headers.items() if each.base.number == first.base.number}
+        votes = {j: Vote((each.rate,), each.checksum) for j, each in bases.items()}
+        losers = outvoted(votes, [j for j in votes if headers[j].is_outvoted])
+        own = self._votes.setdefault(first.key[1], Dissent(self.state.peer))
+        own.update(round, votes, losers, max(each.stride for each in headers.values()))
+        self.dissent = next((each.anomaly for each in self._votes.values() if each.anomaly), None)
+        suspects = losers | {j for j, each in headers.items() if each.is_quarantined}
+        counts = Counter(each.checksum for each in waiting.values())
+        ranks = {j: (j not in suspects, -each.stride, each.rate, counts[each.checksum]) for j, each in waiting.items()}
+        return max(ranks, key=ranks.__getitem__), suspects
+
+    def _screen(self, round: int, own: SlotGradients, waiting: dict[int, _Header]) -> tuple[set[int], Tensor]:
+        """Judge the gradients, and clear `own` if it must stay out of the sum.
+
+        Returns:
+            The excluded members, and the `_rows` with which a straggler reports the sizes that its header could not have.
+        """
+        if not self.state.quarantines:
+            return set(), self._rows(torch.tensor(Sizes()))
+        peer, screens = self.state.peer, self._log.screens
+        screen = screens[own.slots[0]]
+        excluded = screen.observe(round, {j: waiting[j].sizes if j in waiting else Sizes() for j in self._view.members})
+        late = Sizes() if peer in waiting else self._measure(own)
+        self.anomaly = screens.verdict(peer)
+        if peer in excluded or screens.is_quarantined(peer) or screen.is_outlier(late):
+            for each in (own.values, own.weights, own.present):
+                each.zero_()
+        return excluded, self._rows(torch.tensor(late))
+
+    def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header], suspects: Collection[int]) -> None:
+        """Choose a peer to copy from (`source`) if the script missed reduced gradients, or diverged from the largest healthy sites."""
+        peer = self.state.peer
         if headers[peer].is_stale and self.request is not None:
-            self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
+            sources = [j for j in (*waiting, *headers) if not headers[j].is_stale]
+            self.source = min(sources, key=lambda j: j in suspects or headers[j].is_quarantined, default=None)
             if self.source is None:  # no peer has newer weights
                 self._log.skip_to(self._log.newest)
-        elif first is not None and peer in waiting and waiting[peer].differs_from(waiting[first]):
-            self.source, self.has_drifted = first, True
+        elif peer in waiting:
+            healthy = {j: each for j, each in waiting.items() if j not in suspects}
+            if any(waiting[peer].differs_from(each) for each in healthy.values()):
+                first = min(
+                    healthy, key=lambda j: (healthy[j].stride, sum(map(healthy[j].differs_from, healthy.values())))
+                )
+                if waiting[peer].differs_from(healthy[first]):
+                    self.source, self.has_drifted = first, True
 
-    def _average(self, own: SlotGradients, text: bytes) -> Effects[tuple[SlotGradients, str]]:
+    def _average(self, own: SlotGradients, text: bytes, late: Tensor) -> Effects[tuple[SlotGradients, str]]:
         """All-reduce the gradients. Return their weighted mean, and the optimizer settings that one member passed as `text`.
 
         A site with the stride k has a batch in every k-th round, but adds 1/k of its samples to the divisor in each round. So a sample
         has the same weight whichever other sites contribute to its round.
 
-        The mean replaces `own.values`. They are unchanged if the all-reduce fails.
+        The mean replaces `own.values`. They are unchanged if the all-reduce fails. `late` is all-reduced in place.
         """
         weights = own.weights if self.state.weighting == "samples" else own.weights.sign()
         parts = self._pending.parts(own.slots, own.values)
         sizes, buffers = [*map(len, parts[:-1])], parts[-1] * weights[-1]
         stride = self._stride if self.state.weighting == "samples" else 1.0
-        strides = zeros(len(self._view.members))
-        strides[self._view.members.index(self.state.peer)] = stride * bool(weights.any())
+        strides = self._rows(torch.tensor([stride * bool(weights.any())])).view(-1)
         samples = (weights * own.present)[:-1].max()[None]  # 0 in a round without a batch
         exact = [
             weights / stride,
@@ -235,6 +347,7 @@ class GradientRing(RingAllReduce):
             own.present.clone(),
             torch.tensor([*text], dtype=torch.float32),
             buffers,
+            late.view(-1),
         ]
         if len(self._staged) < (size := self._padded(sum(sizes) + sum(map(len, exact)))):
             self._staged = zeros(size)
@@ -248,7 +361,7 @@ class GradientRing(RingAllReduce):
         else:
             gradients = yield from self._sum([], self.state.wire, num_staged=len(gradients))
             yield from self._sum(exact)
-        weights, strides, samples, present, letters, _ = exact
+        weights, strides, samples, present, letters, *_ = exact
         # Without the largest site, the next one takes its place. Otherwise its gradient would be multiplied by its stride.
         weights *= min((each for each in strides.tolist() if each >= 1), default=1.0)
         if strides.max() > 1:

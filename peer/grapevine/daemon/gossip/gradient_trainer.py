@@ -48,7 +48,7 @@ class CommonOptimizer(ScriptOptimizer):
     def state_dict(self) -> dict[str, Any]:
         if self._log.since_saved is None:
             raise BadSnapshot("has no state of its script yet")
-        log = {"sums": self._log.since_saved, "frozen at": self._log.frozen_at}
+        log = {"sums": self._log.since_saved, "frozen at": self._log.frozen_at, "sizes": self._log.screens.history()}
         return super().state_dict() | {"key": [*self.key], "moments": self.moments, **log}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -68,6 +68,7 @@ class CommonOptimizer(ScriptOptimizer):
             saved = saved | {"state": self.state}
         super().load_state_dict(saved)
         self.moments, self._log.frozen_at = moments, frozen_at
+        self._log.screens.inherit(saved.get("sizes"))
         self.begin((step, index), entries)
 
     def begin(self, key: SumKey, entries: list[Entry]) -> None:
@@ -93,6 +94,7 @@ class GradientTrainer(ScriptTrainer):
         self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
         self.had_other_model = False  # whether its model differed from the common one at the end of a loop
         self.is_awaited: Callable[[], bool] = lambda: False
+        self.is_quarantined: Callable[[], bool] = lambda: False
 
     def hand_over(self, moved: StepsReport, offer: GradientReady) -> list[int]:
         """Accumulate the script's gradient for the next all-reduce, unless it is too stale. Return its slots."""
@@ -104,6 +106,8 @@ class GradientTrainer(ScriptTrainer):
         is_fresh = offer.key > saved.copied and log.newest[0] < offer.key[0] + MAX_STALENESS
         for slot in slots if offer.weight and is_fresh and not (log.is_stale or saved.is_new) else ():
             self.pending.add(slot, self._slots[slot], offer.weight, is_present=flags[slot] == PRESENT)
+        if self.is_quarantined():  # it need not exit, because its model stays healthy
+            self._num_nonfinite = 0
         if moved.num_steps:
             self.count(moved, is_valid=offer.is_finite or offer.overflows, is_last=False)
         return slots

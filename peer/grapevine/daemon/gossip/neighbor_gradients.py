@@ -13,9 +13,11 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.pending import AccumulatedGradients
-from grapevine.channel.gossip import PRESENT
+from grapevine.channel.gossip import ABSENT, PRESENT
+from grapevine.daemon.gossip.gradient_screen import NOT_FINITE, Screens, Sizes, measure
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.protocols.gossip.effects import Exchange
+from grapevine.protocols.gossip.quarantine import WINDOW
 from grapevine.wire.compression import WireFormat
 
 #: A received gradient is dropped after this many rounds.
@@ -44,6 +46,9 @@ class NeighborGradients:
         sizes: The number of elements of each parameter.
         reuses: Whether to reuse a neighbour's gradient in each step until a newer one arrives. With non-IID data, a step without it would
             be biased. With IID data, repeating it only adds noise.
+
+    Attributes:
+        has_nonfinite: Whether the script has dropped a non-finite gradient since the last exchange.
     """
 
     def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
@@ -53,6 +58,11 @@ class NeighborGradients:
         self._payload = torch.empty(8 * len(sizes) + wire.num_bytes(sum(sizes)), dtype=torch.uint8)
         self._inboxes: list[Tensor] = []  # the default buffers still hold the models
         self._stored: dict[int, Tensor] = {}  # the memory of `_received`, by neighbour
+        self.screens = Screens()
+        self.has_nonfinite = self._is_excluded = False
+        self._own_sizes = 0, Sizes()  # of this round, with the key of their screen
+        self._sizes: dict[int, tuple[int, Sizes]] = {}
+        self._seen_in: dict[int, int] = {}  # the last round in which each neighbour sent a payload
 
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
         """Add a gradient of the script to the next payload.
@@ -70,6 +80,7 @@ class NeighborGradients:
             {j: each for j, each in slot.items() if 0 <= round - each.round < KEPT_ROUNDS} for slot in self._received
         ]
         own, payload = self._own.take([*range(len(self._received))], self._scratch), self._payload
+        self._own_sizes, self._sizes = _measure(own.values, own.weights), {}
         head = torch.cat([own.weights, own.present]).view(torch.uint8)
         payload[: len(head)] = head
         self._wire.encode(own.values, payload[len(head) :])
@@ -85,12 +96,30 @@ class NeighborGradients:
             return False
         if not is_finite(values := self._wire.decode(code, self._scratch)):
             return False
+        self._sizes[neighbor] = _measure(values, head[: len(sizes)])
         stored = self._memory_of(neighbor).split_with_sizes(sizes)
         slots = zip(self._received, stored, values.split_with_sizes(sizes), *head.view(2, -1).tolist(), strict=True)
         for received, memory, part, weight, present in slots:
             if weight:
                 received[neighbor] = _Received(memory.copy_(part), weight, bool(present), edge, round)
         return True
+
+    def screen(self, round: int, peer: int, num_peers: int) -> None:
+        """Compare the gradients of this round, including that of `peer` itself, and keep the outliers out of `mix_`."""
+        seen_in = self._seen_in | dict.fromkeys(self._sizes, round)
+        self._seen_in = {j: at for j, at in seen_in.items() if at + WINDOW > round}
+        sent = {j: each for j, each in {**self._sizes, peer: self._own_sizes}.items() if each[1].norm}
+        if self.has_nonfinite and sent:
+            sent.setdefault(peer, (min(sent.values())[0], Sizes(NOT_FINITE)))
+        self.has_nonfinite, excluded = False, set[int]()
+        for key in {key for key, _ in sent.values()} if self._seen_in else ():
+            screen, sizes = self.screens[key], {j: each for j, (of, each) in sent.items() if of == key}
+            excluded |= screen.observe(round, dict.fromkeys([*self._seen_in, peer], Sizes()) | sizes)
+            if num_peers > 2:  # a tie may be only local, and one huge gradient stalls Adam for thousands of steps
+                excluded |= {j for j, each in sizes.items() if screen.exceeds_limit(each)}
+        self._is_excluded = peer in excluded
+        if excluded:
+            self._received = [{j: each for j, each in slot.items() if j not in excluded} for slot in self._received]
 
     def _memory_of(self, neighbor: int) -> Tensor:
         if neighbor not in self._stored:
@@ -100,6 +129,8 @@ class NeighborGradients:
 
     def mix_(self, slots: Sequence[Tensor], flags: list[float], weight: float) -> None:
         """Average the script's gradient with those of the neighbours, in place, and update `flags`."""
+        if self._is_excluded:  # its optimizer state stays healthy
+            weight, flags[:] = 0.0, [min(flag, ABSENT) for flag in flags]
         for slot, received in enumerate(self._received):
             if not (flags[slot] and received):
                 continue
@@ -113,3 +144,10 @@ class NeighborGradients:
                 flags[slot] = PRESENT if each.is_present else flags[slot]
             if not self._reuses:
                 received.clear()
+
+
+def _measure(values: Tensor, weights: Tensor) -> tuple[int, Sizes]:
+    """Return a number that identifies the optimizers in a payload, and its sizes."""
+    return int(weights.sign().argmax()) * len(weights) + int(weights.count_nonzero()), measure(
+        values, float(weights.max())
+    )

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from torch import Tensor
 
 from grapevine.channel.gossip import MixGradient, PhaseModel
 from grapevine.channel.slots import map_slots
+from grapevine.checkpoints.script_optimizer import ScriptOptimizer
+from grapevine.daemon.gossip.gradient_screen import Screens
 from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.options.config import Config
@@ -31,6 +33,21 @@ from grapevine_topology import RoundPlan
 
 #: Without a barrier, a round waits this many seconds for the optimizer step. A slower step counts towards the next round.
 STEP_SECONDS: Final = 1.0
+
+
+class _ScreenedOptimizer(ScriptOptimizer):
+    """Adds the usual sizes of the gradients to a snapshot."""
+
+    def __init__(self, names: str, screens: Screens) -> None:
+        super().__init__(names)
+        self._screens = screens
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"sizes": self._screens.history()}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        super().load_state_dict(saved)
+        self._screens.inherit(saved.get("sizes"))
 
 
 class NeighborTrainer(ScriptTrainer):
@@ -50,12 +67,16 @@ class NeighborTrainer(ScriptTrainer):
         self.gradients = NeighborGradients(
             [*map(len, self._slots)], wire_format(wire), reuses=config.partition == "own"
         )
+        self.local_optimizer = _ScreenedOptimizer(model.names, self.gradients.screens)
         self.waiting = 0.0
         self._counts_samples = config.weighting == "samples"
         self._has_exchanged = self._awaits_step = False
 
     def hand_over(self, request: MixGradient) -> None:
         """Queue the script's gradient for sending, and mix it. If it completes the current round's batch, mix it after the exchange."""
+        if not request.samples:
+            self.gradients.has_nonfinite = True
+            return
         weight = request.samples if self._counts_samples else 1.0
         self.gradients.add(self._slots, self._flags.tolist(), weight)
         if request.is_first and self.is_open and request.opened == self.opened and not self._has_exchanged:
@@ -128,6 +149,9 @@ class NeighborRounds(GossipAlgorithm):
         for j in inbox.vectors.keys() - self._refused:
             if not gradients.receive(plan.round, j, edges[j], inbox.vectors[j]):
                 lost[j] = CORRUPT
+        if self.state.quarantines:
+            gradients.screen(plan.round, plan.peer, self.state.num_peers)
+            self.anomaly = gradients.screens.verdict(plan.peer)
         self._trainer.end_exchange()
         done = yield self._step
         update = mix_models(self, plan, models, done)

@@ -79,7 +79,7 @@ class ScriptLink:
         self._script, self._host, self._trainer, self._is_stopped = script, host, trainer, is_stopped
         self._is_site = config.partition == "own"
         self._pacing = Pacing(host.peer, config.local_steps)
-        self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates()
+        self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates(host.peer)
         self._changed, self._saved = Change(), asyncio.Event()
         self._saved.set()  # no request is open
         self._num_left = 0  # how many training loops the script has left
@@ -166,7 +166,7 @@ class ScriptLink:
         if not self._is_over:
             trainer.steps = max(trainer.steps, moved.steps)
         if self._is_site:
-            self._publish(rates=moved.rates, keeps_training=moved.keeps_training)
+            self._publish(rates=moved.rates, base_rates=moved.base_rates, keeps_training=moved.keeps_training)
         self._host.control.state_changed.set()
 
     async def _reply(self, moved: StepsReport) -> MixedModel:
@@ -175,10 +175,16 @@ class ScriptLink:
         if moved.leaves:
             return reply
         if self._is_site:
-            last, rates = last_step(self._num_left + 1, others), self._rates.highest(self.progress, others)
-            reply = reply._replace(last=last, rates=rates)
+            held = self._host.control.coordination.members.held
+            rates = self._rates.highest(self.progress, others, [j for j in others if held[j].member.is_quarantined])
+            last = last_step(self._num_left + 1, others)
+            reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
+            self._publish_dissent()
         work = self._divide(others)
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
+
+    def _publish_dissent(self) -> None:
+        self._host.parts.algorithm.dissent = self._rates.dissent.anomaly
 
     async def _answer(self, moved: StepsReport) -> MixedModel:
         trainer, runner = self._trainer, self._host.runner

@@ -282,6 +282,8 @@ class Algorithm(ABC):
         self.outliers = Outliers()
         #: The algorithm's own verdict on this peer, which is published after each round.
         self.anomaly: Anomaly | None = None
+        #: The verdict on its optimizer settings, which is published if there is no other one.
+        self.dissent: Anomaly | None = None
         #: Sends the messages of `Publish` to all peers. The caller connects it to the links. None if the algorithm does not broadcast.
         self.broadcast: Broadcast | None = None
 

@@ -314,7 +314,7 @@ class RoundInterpreter:
                 break
             answer = yield from self._execute(step)
         self.gradients = None
-        coordination.publish_anomaly(self.screening.verdict, self._now)
+        coordination.publish_anomaly(self.screening.verdict or algorithm.dissent, self._now)
         if (
             healthy := algorithm.outliers.take_healthy_model(plan.peer, coordination.members.is_quarantined)
         ) is not None:

@@ -101,6 +101,16 @@ class Quarantine:
                     self.clear(peer)
         return excluded | set(filter(self.is_quarantined, sizes))
 
+    @property
+    def history(self) -> tuple[float, float]:
+        """The arguments of `inherit`."""
+        return self.reference, self._peak
+
+    def inherit(self, reference: float, peak: float) -> None:
+        """Adopt the usual sizes that another peer, or an earlier process, has observed."""
+        self._medians.append(reference)
+        self._peak = max(self._peak, peak)
+
     def clear(self, peer: int) -> None:
         """Forget the outliers of a peer, for instance because a new process has taken its slot."""
         self._suspects.pop(peer, None)

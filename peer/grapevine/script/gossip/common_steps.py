@@ -21,6 +21,11 @@ DRIFTED: Final = (
     "this peer's weights differed from the global model, so they were overwritten with it; load or change weights, "
     "and call the optimizers, in the same way on all peers"
 )
+OVERRIDDEN: Final = (
+    "the peers differ in the optimizer setting {!r}, so this one uses the value of another, whatever the script prints"
+)
+#: If gradients still overflow at this loss scale, the cause is not their precision.
+MIN_SCALE: Final = 2.0**-16
 
 
 class CommonSteps(Participant):
@@ -52,6 +57,10 @@ class CommonSteps(Participant):
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
         """Replace the gradient by the all-reduced one. The daemon may reply with a newer state instead."""
         slots, count, overflows = self.slots, self.count, not own.is_finite and self._gradients.has_scaler
+        is_dropped = self._request.has_own_data and not (own.present or count.is_following)  # by GradScaler
+        if (overflows or is_dropped) and self._gradients.loss_scale < MIN_SCALE:
+            own, overflows = own._replace(is_finite=False), False
+        history = self._history(optimizer)
         self._finish_request()
         slots.write(gradient, own.present)
         if count.key[1]:  # a GAN relies on separate statistics for real and generated batches
@@ -59,14 +68,12 @@ class CommonSteps(Participant):
         self._shift.before_average(count.key[0], rate_of(optimizer.param_groups))
         while not self.skips:
             self._catch_up()
-            weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
-            if self._request.has_own_data and not (own.present or count.is_following):  # GradScaler has dropped it
-                weight = 0.0
+            weight, self._is_outdated = 0.0 if self._is_outdated or is_dropped else own.weight, False
             # A site that runs more epochs than the largest site gets no additional weight for that.
             weight *= count.plan.size * count.plan.stride
             settings, rate = self._settings(optimizer, own)
             offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
-            offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride)
+            offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride, base=history.base)
             self._report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:
                 return AllReduceResult(own.weight, own.present, own.is_finite, "")
@@ -74,6 +81,8 @@ class CommonSteps(Participant):
                 if total.weight:
                     total = total._replace(present=slots.read(gradient))
                     self._shift.after_average()
+                for name in history.overridden(settings, total.settings, count.plan.stride):
+                    self.say_once(OVERRIDDEN.format(name))
                 return total
         return SKIPPED
 

@@ -55,6 +55,8 @@ class OwnSteps(Participant):
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
         if not own.is_finite:
+            if self.slots is not None and not self._gradients.has_scaler:
+                self.ask(MixGradient(self.mixed.opened, 0.0, is_first=False))
             return SKIPPED._replace(is_finite=False)
         weight = own.weight * self.count.plan.size
         present = own.present if weight else 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from functools import cache
+from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -22,6 +23,7 @@ from grapevine.members.loop_progress import MAX_RATES
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
+from grapevine.script.gossip.base_settings import SettingsHistory
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.saved_state import Received
@@ -47,6 +49,7 @@ SLOW_SITE: Final = "waiting for the other peers; a site may be validating, resta
 ONE_RATE: Final = (
     "the learning-rate schedulers of the sites disagree; all use the highest rate, whatever the script prints"
 )
+LARGEST_RATE: Final = "this site uses the learning rate of the largest site, whatever the script prints"
 
 
 def trained_ids(optimizer: Optimizer) -> list[int]:
@@ -85,6 +88,8 @@ class Participant(ABC):
         self.say_once = cache(print_notice)
         self._daemon, self._request, self._gradients, self._times = daemon, request, gradients, times
         self._rates: dict[int, float] = {}  # by the index of the all-reduce within its step
+        self._base_rates: dict[int, float] = {}
+        self._histories, self._numbers = WeakKeyDictionary[Optimizer, SettingsHistory](), count()
         self._state: Received | None = None
         self._report_at, self._in_round = 0.0, 0
         self._last_gradients = WeakKeyDictionary[GradientVector, tuple[Tensor, int]]()
@@ -120,8 +125,10 @@ class Participant(ABC):
         self.count.add_gradient(trained_ids(optimizer))
         self.skipped.reach(Moment.BEFORE_STEP)
         self.samples = 0.0 if self.skips else samples
+        (history := self._history(optimizer)).update(optimizer)
         if self.samples and (number := self.count.key[1]) < MAX_RATES:
             self._rates[number] = rate_of(optimizer.param_groups)
+            self._base_rates[number] = history.base.rate
         if self.count.is_following:
             return self.skips or (self.slots is None and not self._repeats_gradient)
         return self.samples > 0 and self._keeps_gradient
@@ -172,11 +179,16 @@ class Participant(ABC):
         if self.is_current:  # all scripts continue from the same step count
             self.count.steps = self.mixed.averaged.began
 
+    def _history(self, optimizer: Optimizer) -> SettingsHistory:
+        if optimizer not in self._histories:
+            self._histories[optimizer] = SettingsHistory(optimizer, next(self._numbers))
+        return self._histories[optimizer]
+
     def _settings(self, optimizer: Optimizer, own: Contribution) -> tuple[str, float]:
         """Return the hyperparameters for the current step, adjusted to the sites' shared learning rate, and that rate."""
         groups, number = optimizer.param_groups, self.count.key[1]
         rate = max(self.mixed.rates[number : number + 1], default=0.0)
-        if rate > rate_of(groups) or (rate and self.count.plan.stride > 1):
+        if rate > rate_of(groups) or (rate and (self.count.plan.stride > 1 or self.mixed.is_outvoted)):
             return with_rate(groups, rate), rate
         return own.settings, rate_of(groups)
 
@@ -269,6 +281,7 @@ class Participant(ABC):
         if losses and (moved.has_moved or moved.num_steps) and not self._request.has_own_data:
             moved = moved._replace(loss=sum(map(float, losses)))
         moved = moved._replace(steps=self.count.steps, num_stepped=self.count.num_stepped, opened=self.mixed.opened)
+        moved = moved._replace(base_rates=tuple(self._base_rates.values()))
         self.ask(moved._replace(rates=() if self.skips else tuple(self._rates.values())), since)
         self._report_at = time.monotonic() + REPORT_SECONDS
         self._times.print_news(self.mixed, self.count.plan)
@@ -283,8 +296,10 @@ class Participant(ABC):
             self.model.write()
         if reply.has_model or reply.sum is not None:
             self._in_round = 0
-        if reply.rates and self.count.plan.stride == 1:
+        if reply.rates and self.count.plan.stride == 1 and not reply.is_outvoted:
             self.say_once(ONE_RATE)
+        elif reply.rates and not reply.is_outvoted:
+            self.say_once(LARGEST_RATE)
         if reply.is_over and not was_over:
             print_notice(
                 f"the other peers finished training, so this peer skips its steps after step {self.count.steps}"

@@ -247,6 +247,11 @@ class Gradients:
     def has_scaler(self) -> bool:
         return any(each.is_enabled() for each in self._scalers)
 
+    @property
+    def loss_scale(self) -> float:
+        """The smallest scale of any GradScaler, or 1. Reading it synchronizes with the device."""
+        return min((each.get_scale() for each in self._scalers), default=1.0)
+
     def find_opaque(self) -> str | None:
         """Return the class name of an optimizer that must take its steps with local gradients under gossip, or None."""
         return next((type(each).__name__ for each in self.optimizers if isinstance(each, LBFGS)), None)

@@ -1,0 +1,165 @@
+"""Tests that the gradients and settings of a faulty script stay out of the others' steps, without processes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from grapevine.channel.gossip import PRESENT, BaseSettings
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.daemon.gossip.gradient_screen import GradientScreen, measure
+from grapevine.daemon.gossip.gradient_trainer import CommonOptimizer
+from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
+from grapevine.protocols.gossip.quarantine import PROBATION, WINDOW
+from grapevine.wire.compression import FP32
+from tests.daemon.test_gradient_ring import SLOTS, Site, common, gradients, run_round
+
+#: Real gradients have heavier tails than noise.
+VALUES = gradients(3) ** 3 / 100
+
+
+def scaled(factor: float, part: slice = slice(-3)) -> Tensor:
+    """Return the gradients of three sites, of which the first is faulty. The last three elements are buffers."""
+    values = VALUES.clone()
+    values[0, part] *= factor
+    return values
+
+
+def step(sites: list[Site], values: Tensor = VALUES, offers: Sequence[dict[str, Any] | None] = ({},) * 3) -> Any:
+    """Run a round, and return its entry. `offers` has changes to each site's `GradientReady`, or None for a straggler."""
+    number = sites[0].log.newest[0] + 1
+    for site, own, offer in zip(sites, values, offers, strict=False):
+        site.add(own, float(own.isfinite().all()))
+        if offer is not None:
+            site.wait(number, offer.get("rate", 0.1))
+            assert site.ring.request
+            site.ring.request = site.ring.request[0]._replace(**offer), SLOTS
+    run_round(sites)
+    return common(sites, number)
+
+
+def reasons(sites: list[Site]) -> list[str | None]:
+    return [found.reason if (found := each.ring.anomaly or each.ring.dissent) else None for each in sites]
+
+
+@pytest.mark.parametrize(
+    ("start", "values", "offer", "reason"),
+    [
+        (0, scaled(255), {}, "gradient"),
+        (3, scaled(16), {}, "gradient"),
+        (3, scaled(255), None, "gradient"),
+        (0, scaled(255**2, slice(-3, None)), {}, "statistics"),
+        (3, scaled(1e30), {}, "nonfinite"),
+        (0, scaled(math.nan), {"is_finite": False, "marks": (0.0,) * 16}, "nonfinite"),
+    ],
+    ids=["pixels", "summed loss", "straggler", "batch norm", "huge", "nan"],
+)
+def test_no_faulty_gradient_is_summed_and_the_site_returns(start: int, values: Tensor, offer: Any, reason: str) -> None:
+    sites = [*map(Site, range(3))]
+    for _ in range(start):
+        step(sites)
+    for _ in range(6):
+        torch.testing.assert_close(step(sites, values, [offer, {}, {}]).mean.values, VALUES[1:].mean(0))
+        assert sites[1].ring.source is None
+    assert reasons(sites) == [reason, None, None]
+    for _ in range(PROBATION - 1):
+        torch.testing.assert_close(step(sites).mean.values, VALUES[1:].mean(0))
+    torch.testing.assert_close(step(sites).mean.values, VALUES.mean(0))
+    assert not any(reasons(sites))
+
+
+def test_a_faulty_gradient_stays_out_of_the_residuals_of_compression() -> None:
+    one, other = ([Site(peer, 32.0) for peer in range(3)] for _ in range(2))
+    for _ in range(3):
+        assert step(one, scaled(255)).mean.values.equal(step(other, scaled(-1e4)).mean.values)
+
+
+def test_a_quarantined_largest_site_sets_neither_weights_nor_settings() -> None:
+    sites, offers = [*map(Site, range(3))], [{"rate": 0.2, "marks": (2.0,) * 16}, {"stride": 4}, {"stride": 4}]
+    for _ in range(2):
+        entry = step(sites, scaled(255), offers)
+        assert [each.ring.source for each in sites] == [1, None, None]
+    torch.testing.assert_close(entry.mean.values, VALUES[1:].mean(0))
+    assert entry.settings == "rate 0.1"
+
+
+def test_the_majority_is_the_reference_for_drift_and_for_a_changed_setting() -> None:
+    sites = [*map(Site, range(3))]
+    assert step(sites, offers=[{"marks": (2.0,) * 16, "settings": "decay"}, {}, {}]).settings == "rate 0.1"
+    assert [each.ring.source for each in sites] == [1, None, None]
+
+
+def configured(rate: float, checksum: int = 0, **more: float) -> dict[str, Any]:
+    return {"base": BaseSettings(0, rate, checksum), "rate": rate, **more}
+
+
+@pytest.mark.parametrize("stride", [1, 2])
+@pytest.mark.parametrize(
+    ("wrong", "reason"),
+    [(configured(10), "learning_rate"), (configured(0), "learning_rate"), (configured(0.11, 7), "settings")],
+)
+def test_wrong_settings_are_outvoted_from_the_first_step(wrong: dict[str, Any], reason: str, stride: int) -> None:
+    sites, right = [*map(Site, range(3))], configured(0.1, stride=stride)
+    assert {step(sites, offers=[wrong, right, right]).settings for _ in range(10)} == {"rate 0.1"}
+    assert reasons(sites) == [reason, None, None]
+    assert step(sites, offers=[wrong, None, None]).settings == "rate 0.1"
+    assert step(sites[:2], offers=[wrong, right]).settings == "rate 0.1"
+    step(sites[:2], offers=[right, right])
+    assert not any(reasons(sites))
+
+
+def test_a_site_that_has_not_reached_a_plateau_keeps_the_rate_high() -> None:
+    sites, lowered = [*map(Site, range(3))], configured(0.1) | {"rate": 1e-4}
+    assert {step(sites, offers=[lowered, lowered, configured(0.1)]).settings for _ in range(6)} == {"rate 0.1"}
+    assert not any(reasons(sites))
+
+
+def test_of_two_sites_both_are_named_and_none_is_excluded() -> None:
+    sites = [Site(0), Site(1)]
+    for _ in range(6):
+        entry = step(sites, scaled(255), [configured(0.1), configured(10)])
+        torch.testing.assert_close(entry.mean.values, scaled(255)[:2].mean(0))
+    verdicts = sites[0].ring.anomaly, sites[1].ring.dissent
+    assert [each and (each.opponents, each.is_outvoted) for each in verdicts] == [((1,), False), ((0,), False)]
+
+
+def test_a_late_site_with_new_classes_inherits_the_early_sizes() -> None:
+    first, _, late = sites = [*map(Site, range(3))]
+    for number in range(WINDOW + 2):
+        step(sites[:2], VALUES / (100 if number else 1))
+    saved = pack_tree(CommonOptimizer("", first.pending, first.log).state_dict())
+    CommonOptimizer("", late.pending, late.log).load_state_dict(unpack_tree(saved.numpy().tobytes()))
+    values = scaled(200).flip(0) / 100
+    torch.testing.assert_close(step(sites, values).mean.values, values.mean(0))
+
+
+@pytest.mark.parametrize(
+    ("noise", "excluded"), [((50, 0, 0), set()), ((50, 50, 0), set()), ((50, 0), set()), ((1000, 0, 0), {0})]
+)
+def test_only_some_sites_may_add_noise(noise: tuple[float, ...], excluded: set[int]) -> None:
+    screen = GradientScreen()
+    sizes = {j: measure(VALUES[j] + each * VALUES.std() * gradients(4)[j], 32) for j, each in enumerate(noise)}
+    assert screen.observe(0, sizes) == excluded == screen.detectors[0].verdicts.keys()
+
+
+def test_a_small_batch_may_have_a_larger_gradient() -> None:
+    assert not GradientScreen().observe(0, dict(enumerate(map(measure, scaled(20), (4, 256, 256)))))
+
+
+@pytest.mark.parametrize("neighbors", [[(1, 2), (0, 2), (0, 1)], [(1, 2), (0,), (0,)]], ids=["ring", "star"])
+def test_no_optimizer_gets_the_gradient_of_a_faulty_neighbor(neighbors: list[tuple[int, ...]]) -> None:
+    peers, values = [NeighborGradients([1], FP32, reuses=True) for _ in range(3)], torch.tensor([[255.0], [1], [1]])
+    for each, own in zip(peers, values, strict=True):
+        each.add([own], [PRESENT], 1.0)
+    payloads = [each.exchange(0, [0]).send[0] for each in peers]
+    for i, each in enumerate(peers):
+        assert all(each.receive(0, j, 1 / 3, payloads[j]) for j in neighbors[i])
+        each.screen(0, i, 3)
+        each.mix_([values[i]], [PRESENT], 1.0)
+    assert values.tolist() == [[1]] * 3
+    assert [each.screens.is_quarantined(i) for i, each in enumerate(peers)] == [True, False, False]
