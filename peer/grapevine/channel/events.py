@@ -289,8 +289,8 @@ class EndedInsideLoop(Event):
 
     def __str__(self) -> str:
         return (
-            "the script ended inside its training loop, or a debugger hid the end of the loop, so it kept this peer's local "
-            "model instead of the averaged model"
+            "the script ended inside its training loop, or a debugger hid the end of the loop, so it did not receive "
+            "the final averaged model"
         )
 
 

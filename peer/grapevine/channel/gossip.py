@@ -277,6 +277,19 @@ class MixedModel(NamedTuple):
     frozen_at: int = 0
 
 
+class MeanRequest(NamedTuple):
+    """From the loop: it pauses its training, and waits at most `seconds` for the mean of all models. `moved` has its unreported steps."""
+
+    moved: StepsReport
+    seconds: float
+
+
+class MeanReply(NamedTuple):
+    """The daemon's reply to `MeanRequest`: whether the vector holds the mean."""
+
+    has_mean: bool
+
+
 class ReportRequest(NamedTuple):
     """From the daemon: send a report after the current step, for instance because a round began."""
 
@@ -291,4 +304,6 @@ GossipMessage: TypeAlias = (
     | StepsReport
     | MixedModel
     | ReportRequest
+    | MeanRequest
+    | MeanReply
 )

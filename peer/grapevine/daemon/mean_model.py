@@ -1,4 +1,4 @@
-"""Averages the models of all peers at the end of training, with a pipelined tree all-reduce that works on any connected graph.
+"""Averages the models of all peers with a pipelined tree all-reduce that works on any connected graph.
 
 1. Survey: the root floods a request, and the replies list the links of all peers. It chooses a spanning tree from them.
 2. Reduce: each peer adds the pieces of its children to its own ones, and streams the sums to its parent.
@@ -18,11 +18,11 @@ import zlib
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from torch import Tensor
 
-from grapevine.daemon.piece_streams import PIECE, Message, Rows, Stream, StreamBroken, Streams
+from grapevine.daemon.piece_streams import PIECE, Kind, Message, Rows, Stream, StreamBroken, Streams
 from grapevine.protocols.gossip.algorithm import zeros
 from grapevine.transport.base import Transport
 
@@ -64,6 +64,29 @@ def _subtree(root: int, tree: Rows) -> Rows:
     return tuple(edges)
 
 
+class Summand(NamedTuple):
+    """One peer's part in one all-reduce.
+
+    Attributes:
+        read: Returns a piece of the local model, which the caller may change.
+        memory: Returns the vector [d] for the mean.
+        on_mean: Called when this vector is complete.
+    """
+
+    read: Callable[[slice], Awaitable[Tensor]]
+    memory: Callable[[], Tensor]
+    on_mean: Callable[[], object] = lambda: None
+
+    @classmethod
+    def in_place(cls, vector: Tensor, on_mean: Callable[[], object]) -> Self:
+        """Return the summand for a copy [d] of the model, which the mean overwrites."""
+
+        async def read(place: slice) -> Tensor:
+            return vector[place]
+
+        return cls(read, lambda: vector, on_mean)
+
+
 class MeanModel:
     """One peer's side of the model averaging.
 
@@ -76,6 +99,8 @@ class MeanModel:
         received: The buffer in which incoming pieces of the mean are assembled.
         mean: The latest complete mean.
         num_left_out: How many peers are missing from the last mean that this peer computed.
+        quarantined: Returns the peers that receive a mean, but do not contribute to it.
+        interim: Returns this peer's part in a mean that a script has requested after this many steps.
     """
 
     def __init__(
@@ -89,6 +114,8 @@ class MeanModel:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
         self.num_left_out = 0
+        self.quarantined: Callable[[], Collection[int]] = tuple
+        self.interim: Callable[[int], Awaitable[Summand]] | None = None
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
         self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
         self._streams = streams = Streams(peer, transport, self._serve, timeout)
@@ -100,7 +127,19 @@ class MeanModel:
 
     async def compute(self, others: Collection[int], round: int) -> Tensor:
         """Return the mean [d] of this model and those of the other peers, and send it to them."""
-        self.received, mean, faults = None, zeros(self._num_elements), Counter[int]()
+        self.received, mean = None, zeros(self._num_elements)
+        own = Summand(lambda place: self._read(place, round), lambda: mean)
+        tree = await self._all_reduce(others, "reduce", round, own)
+        self.received, self.num_left_out = mean, len(others) - len(tree)
+        return mean
+
+    async def compute_interim(self, others: Collection[int], steps: int) -> None:
+        """Average the summands from `interim`. This can overlap with `compute`, and leaves its result unchanged."""
+        await self._all_reduce(others, "interim", steps)
+
+    async def _all_reduce(self, others: Collection[int], kind: Kind, number: int, own: Summand | None = None) -> Rows:
+        """Repeat the all-reduce until it succeeds, and return its tree."""
+        faults = Counter[int]()
         while True:
             members = {self._peer, *(j for j in others if faults[j] < MAX_FAULTS)}
             rows = await self._survey(secrets.randbits(31), members)
@@ -109,28 +148,30 @@ class MeanModel:
                 faults.update(unheard)
                 continue
             tree = spanning_tree(self._peer, links)
+            in_tree = [child for _, child in tree]
+            peers = {self._peer, *in_tree}
+            healthy = peers.difference(self.quarantined()) or {self._peer}
+            request = Message(0, kind, number, tree + tuple((j,) for j in peers - healthy))
             try:
-                await self._reduce_at_root(tree, round, mean)
+                await self._reduce_at_root(request, len(healthy), own)
             except StreamBroken as broken:
-                in_tree = [child for _, child in tree]
                 faults.update([broken.peer] if broken.peer in in_tree else in_tree)
                 await asyncio.sleep(RETRY_SECONDS)
             else:
-                self.received, self.num_left_out = mean, len(others) - len(tree)
-                return mean
+                return tree
 
     async def fetch(self, neighbor: int) -> Tensor:
         """Return the finished mean [d] of a neighbour. The caller must compare its checksum, because pieces can be missing."""
         with suppress(StreamBroken), self._streams.request(neighbor, "fetch") as stream:
-            await self._pass_down(stream, ())
+            await self._pass_down(stream, (), self._memory)
         return self._memory()
 
     async def _serve(self, stream: Stream, request: Message) -> None:
         if request.kind == "survey":
             if request.rows and request.number not in self._surveys:
                 await stream.write(rows=await self._survey(request.number, set(request.rows[0])))
-        elif request.kind == "reduce":
-            await self._reduce(stream, _subtree(self._peer, request.rows), request.number)
+        elif request.kind in ("reduce", "interim"):
+            await self._reduce(stream, request)
         elif (mean := self.mean) is not None:
             for place in self._places():
                 await stream.write(mean[place])
@@ -147,46 +188,62 @@ class MeanModel:
                     rows += await stream.read_rows()
         return *rows, (self._peer, *neighbors)
 
-    async def _reduce_at_root(self, tree: Rows, round: int, mean: Tensor) -> None:
+    async def _summand(self, request: Message) -> Summand:
+        if request.kind == "reduce":
+            return Summand(lambda place: self._read(place, request.number), self._memory)
+        if self.interim is None:
+            raise StreamBroken(self._peer)
+        return await self.interim(request.number)
+
+    async def _reduce_at_root(self, request: Message, count: int, own: Summand | None) -> None:
         with ExitStack() as stack:
-            children = self._open_children(stack, tree, round)
+            children = self._open_children(stack, request)
+            own = own or await self._summand(request)
             for place in self._places():
-                mean[place] = (await self._sum(place, children, round)).div_(1 + len(tree))
+                own.memory()[place] = piece = (await self._sum(place, own, children, request)).div_(count)
                 for child in children:
-                    await child.write(mean[place])
+                    await child.write(piece)
+            own.on_mean()
             for child in children:
                 await child.read_rows()
 
-    async def _reduce(self, parent: Stream, tree: Rows, round: int) -> None:
+    async def _reduce(self, parent: Stream, request: Message) -> None:
         """Stream the sum of this subtree up and the mean down. Send an empty message when the whole subtree has the mean."""
 
         async def pass_up() -> None:
             for place in self._places():
-                await parent.write(await self._sum(place, children, round))
+                await parent.write(await self._sum(place, own, children, request))
 
         with ExitStack() as stack:
-            children = self._open_children(stack, tree, round)
-            tasks = asyncio.create_task(pass_up()), asyncio.create_task(self._pass_down(parent, children))
+            children = self._open_children(stack, request)
+            own = await self._summand(request)
+            tasks = asyncio.create_task(pass_up()), asyncio.create_task(self._pass_down(parent, children, own.memory))
             for task in tasks:
                 stack.callback(task.cancel)
             await asyncio.gather(*tasks)
+            own.on_mean()
             for child in children:
                 await child.read_rows()
             await parent.write()
 
-    def _open_children(self, stack: ExitStack, tree: Rows, round: int) -> list[Stream]:
-        children = (child for parent, child in tree if parent == self._peer)
-        return [stack.enter_context(self._streams.request(j, "reduce", round, _subtree(j, tree))) for j in children]
+    def _open_children(self, stack: ExitStack, request: Message) -> list[Stream]:
+        """Forward a request. Its rows are the edges of the tree, and (peer,) for each peer that does not contribute."""
+        tree, excluded = _subtree(self._peer, request.rows), tuple(row for row in request.rows if len(row) == 1)
+        return [
+            stack.enter_context(self._streams.request(j, request.kind, request.number, _subtree(j, tree) + excluded))
+            for parent, j in tree
+            if parent == self._peer
+        ]
 
-    async def _sum(self, place: slice, children: Sequence[Stream], round: int) -> Tensor:
-        total = await self._read(place, round)
+    async def _sum(self, place: slice, own: Summand, children: Sequence[Stream], request: Message) -> Tensor:
+        total = zeros(place.stop - place.start) if (self._peer,) in request.rows else await own.read(place)
         for child in children:
             total.add_(await child.read_piece(len(total)))
         return total
 
-    async def _pass_down(self, parent: Stream, children: Sequence[Stream]) -> None:
+    async def _pass_down(self, parent: Stream, children: Sequence[Stream], memory: Callable[[], Tensor]) -> None:
         for place in self._places():
-            self._memory()[place] = piece = await parent.read_piece(place.stop - place.start)
+            memory()[place] = piece = await parent.read_piece(place.stop - place.start)
             for child in children:
                 await child.write(piece)
 

@@ -42,6 +42,7 @@ class LoopProgress(NamedTuple):
     trained: int = 0
     untrained: int = 0
     keeps_training: bool = False
+    wants_mean: int = 0
 
     @property
     def lengths(self) -> Lengths:

@@ -167,7 +167,8 @@ GROUPS: Final = (
     Group(JOIN, "to notice copies of the model", Targets("torch.nn:Module", "__setstate__")),
     Group(
         f"{DEFAULT}, {GOSSIP}, {JOIN}",
-        "to shard a forward pass, and to notice the outputs of private models; with gossip, to count samples and to pause tracing",
+        "to shard a forward pass, and to notice the outputs of private models; with gossip, to notice evaluations, "
+        "to count samples and to pause tracing",
         Targets("torch.nn:Module", "__call__"),
     ),
     Group(
@@ -224,6 +225,11 @@ GROUPS: Final = (
         Targets(Optimizer, "__init__"),
     ),
     Group(GOSSIP, "to notice weights that the script loads", Targets("torch.nn:Module", "load_state_dict")),
+    Group(
+        GOSSIP,
+        "to [evaluate and save the mean](../guides/gossip.md#evaluating-and-saving) of all replicas",
+        Targets("torch.nn:Module", "eval state_dict __getstate__"),
+    ),
     Group(
         FEDERATED,
         "to keep a site's random numbers private, and to warn about noise under a fixed seed",

@@ -1225,6 +1225,7 @@ class LoopProgress(_message.Message):
     TRAINED_FIELD_NUMBER: _builtins.int
     UNTRAINED_FIELD_NUMBER: _builtins.int
     KEEPS_TRAINING_FIELD_NUMBER: _builtins.int
+    WANTS_MEAN_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -1272,6 +1273,8 @@ class LoopProgress(_message.Message):
     """A checksum of all other weights and buffers at the end of its last training loop."""
     keeps_training: _builtins.bool
     """Whether its steps after the end of another site count (--keep-training)."""
+    wants_mean: _builtins.int
+    """The step after which the script waits for a mean of all models inside its loop; 0: it does not wait."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -1309,10 +1312,11 @@ class LoopProgress(_message.Message):
         trained: _builtins.int = ...,
         untrained: _builtins.int = ...,
         keeps_training: _builtins.bool = ...,
+        wants_mean: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -132,23 +132,34 @@ while (model(x) - x.sum(1, keepdim=True)).square().mean() > 0.1 and not (epoch a
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "code"), [("dpsgd", ExitCode.INCOMPLETE), pytest.param("ring-all-reduce", 0, marks=RARE)]
+    ("algorithm", "weights", "code", "message"),
+    [
+        (
+            "dpsgd",
+            "{name: each.clone() for name, each in model.named_parameters()}",
+            ExitCode.INCOMPLETE,
+            "instead of the cluster's mean: best.pt",
+        ),
+        ("dpsgd", "model.state_dict()", 0, "loaded the averaged model of an earlier step"),
+        pytest.param("ring-all-reduce", "model.state_dict()", 0, "replaced the averaged model", marks=RARE),
+    ],
+    ids=["replica", "mean", "ring"],
 )
 def test_the_model_of_one_site_must_not_replace_the_mean(
-    algorithm: str, code: int, machine: Start, tmp_path: Path
+    algorithm: str, weights: str, code: int, message: str, machine: Start, tmp_path: Path
 ) -> None:
-    lines = """
+    lines = f"""
 optimizer = torch.optim.SGD(model.parameters(), 0.03)
 for epoch in range(2):
-    torch.save(model.state_dict(), "best.pt")
+    torch.save({weights}, "best.pt")
     train(optimizer)
-model.load_state_dict(torch.load("best.pt"))
+model.load_state_dict(torch.load("best.pt"), strict=False)
 """
     (tmp_path / "habit.py").write_text(BEGIN + lines)
     output = machine("run", *QUIET, "--local", "2", "--partition", "own", "--algorithm", algorithm, "habit.py").finish(
         code
     )
-    assert "replaced the averaged model" in output
+    assert message in output
     assert "its loop, the script received the averaged" not in output
 
 

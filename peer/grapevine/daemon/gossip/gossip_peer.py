@@ -103,6 +103,7 @@ class GossipPeer(Peer):
     def _see_records(self) -> None:
         self.runner.update_view()
         self._link_to_script.see_records()
+        self._link_to_script.interim.changed.set()
 
     def _make_parts(
         self, model: PhaseModel, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
@@ -156,7 +157,7 @@ class GossipPeer(Peer):
         """Serve the script, and stop this peer when it has ended."""
         script, link = self._script, self._link_to_script
         works = [self._serve(), script.closed.wait(), link.end.run(), link.keep_publishing(), self._report_others()]
-        tasks = [*map(asyncio.ensure_future, works)]
+        tasks = [*map(asyncio.ensure_future, [*works, link.interim.run()])]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:

@@ -40,6 +40,12 @@ def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
     return {member.slot: member.loop for member in held if member.state in (State.READY, State.TRAINING)}
 
 
+def all_loops(control: ControlLinks) -> dict[int, LoopProgress]:
+    """Return `other_loops`, and this peer's progress if the others count it."""
+    own = control.coordination.members.own
+    return other_loops(control) | ({own.slot: own.loop} if own.state in (State.READY, State.TRAINING) else {})
+
+
 class ScriptEnd:
     """Averages the models of all scripts at the end of each training loop.
 
@@ -78,6 +84,13 @@ class ScriptEnd:
         self.means = MeanModel(
             control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
         )
+        self.means.quarantined = self._quarantined
+
+    def _quarantined(self) -> set[int]:
+        members = self._control.coordination.members
+        return {
+            each.slot for each in (members.own, *(held.member for held in members.held.values())) if each.is_quarantined
+        }
 
     @property
     def _own(self) -> LoopProgress:
@@ -108,11 +121,12 @@ class ScriptEnd:
         """
         loops = {**others, self._control.peer: self._own}
         ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
+        suspects = self._quarantined() if self._has_one_model else set()  # the leader's model is then copied
         if self.of_script is None or not ended:
-            return min(loops)
+            return min(loops.keys() - suspects or loops)
         least = max(ended.values()) - (LEAD + 1) * self._has_own_data  # the end of a site releases a waiting step
         least = max(least, *(steps * loops[j].keeps_training for j, steps in ended.items()))
-        return min((steps, loops[j].stride, j) for j, steps in ended.items() if steps >= least)[-1]
+        return min((steps, j in suspects, loops[j].stride, j) for j, steps in ended.items() if steps >= least)[-1]
 
     async def _follow(self, others: Mapping[int, LoopProgress], round: int) -> None:
         """Try to get the newest mean that another peer has."""

@@ -19,12 +19,13 @@ from torch import Tensor
 
 from grapevine.balancing.shards import ShardAssignment, ShardRange
 from grapevine.channel.connection import Message
-from grapevine.channel.gossip import OLD_RUN, MixedModel, ReportRequest, StepsReport
+from grapevine.channel.gossip import OLD_RUN, MeanReply, MeanRequest, MixedModel, ReportRequest, StepsReport
 from grapevine.channel.messages import Finish, SaveState
 from grapevine.channel.shared_memory import make_file
 from grapevine.daemon.control_links import Change
+from grapevine.daemon.gossip.interim_means import InterimMeans, Replica
 from grapevine.daemon.gossip.script_connection import ScriptConnection
-from grapevine.daemon.gossip.script_end import STUCK_SECONDS, ScriptEnd, other_loops
+from grapevine.daemon.gossip.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.peer import Peer
@@ -32,7 +33,7 @@ from grapevine.members.digest import publish_every
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.protocols.gossip.ring import RingAlgorithm
-from grapevine.protocols.gossip.scripts.lockstep import Lockstep, displacement_weight, last_step
+from grapevine.protocols.gossip.scripts.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.protocols.gossip.scripts.pacing import Pacing
 from grapevine.protocols.gossip.scripts.rates import Rates
 
@@ -88,6 +89,9 @@ class ScriptLink:
         self.end = ScriptEnd(
             config, host.control, host.runner, host.partitions, self._publish, has_one_model=has_one_model
         )
+        replica, loops = Replica(trainer, host.runner), partial(all_loops, host.control)
+        slack = (LEAD + 1) * config.local_steps
+        self.interim = InterimMeans(host.peer, self.end.means, replica, loops, self._publish, slack)
         trainer.is_idle = self._is_idle
         trainer.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_round)
         script.on_saved = self._on_saved
@@ -117,7 +121,10 @@ class ScriptLink:
 
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""
-        while isinstance(moved := await self._request(), StepsReport | Lengths):
+        while isinstance(moved := await self._request(), StepsReport | Lengths | MeanRequest):
+            if isinstance(moved, MeanRequest):
+                await self._show_mean(*moved)
+                continue
             self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
             self._is_between_loops = False
             self._script.send(await (self._reply(moved) if isinstance(moved, StepsReport) else self._plan(moved)))
@@ -127,6 +134,22 @@ class ScriptLink:
 
     async def _request(self) -> Message | None:
         return await self._script.request()
+
+    async def _show_mean(self, moved: StepsReport, seconds: float) -> None:
+        """Give a pausing script the mean. For the rounds, the script is still computing."""
+        if moved.has_moved and not self._is_over:
+            await self._add(moved)
+            self.last = moved
+            self._reach(moved)
+        mean = None if self._is_over else await self.interim.get(moved.steps, seconds)
+        if (mean := self.end.means.mean if self._is_over else mean) is not None:
+            await self._host.runner.off_loop(partial(self._trainer.show, mean))
+        self._script.send(MeanReply(mean is not None))
+        # The script has dropped these requests, because it can serve them only at a step.
+        if self._is_notified:
+            self._script.send(ReportRequest())
+        if not self._saved.is_set():
+            self._script.send(SaveState())
 
     async def _plan(self, own: Lengths) -> SitePlan:
         """Agree with the other sites on the stride of this one. A restarted script can be in a loop that the others have left."""

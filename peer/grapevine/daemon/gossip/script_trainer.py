@@ -118,6 +118,17 @@ class ScriptTrainer:
         """Whether the script has reported steps that `close` has not returned yet."""
         return bool(self._pending.staleness)
 
+    def with_pending(self, params: Tensor) -> Tensor:
+        """Return a copy of a model [d], plus the pending local updates."""
+        return params + self._front if self.has_steps else params.clone()
+
+    def show(self, model: Tensor) -> None:
+        """Write a model [d] to the script's vector, from which the script does not continue its training."""
+        self._vector.copy_(model)
+
+    def has_closed(self, round: int) -> bool:
+        return self.opened > 0 and not self.is_open and self._round == round
+
     def give(self, model: Tensor | None = None) -> int:
         """Write a model [d] to the script's vector: by default, the current round's model plus the pending local updates.
 

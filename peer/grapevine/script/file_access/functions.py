@@ -184,6 +184,8 @@ TRANSLATIONS: Final = (
     Translation(os, "getcwd", _working_folder, ""),
     Translation(tempfile, "mkdtemp", _make_temporary_folder, ""),
 )
+#: The functions that save a model.
+SAVERS: Final = tuple(each for each in TRANSLATIONS if each.handle is _save)
 
 
 @contextmanager

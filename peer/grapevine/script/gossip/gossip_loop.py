@@ -30,6 +30,7 @@ from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.outcome import Outcome
 from grapevine.script.gossip.own_steps import OwnSteps
 from grapevine.script.gossip.participant import Participant, trained_ids
+from grapevine.script.gossip.pauses import Pauses
 from grapevine.script.gossip.phases import Phases
 from grapevine.script.gossip.site_rules import SiteRules
 from grapevine.script.gossip.skipped_reads import SkippedReads
@@ -85,7 +86,7 @@ class GossipLoop(Engine):
         if isinstance(gradients, SiteGradients):
             self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
         self._phases = Phases(daemon, request)
-        self._outcome = Outcome(request)
+        self._outcome, self._pauses = Outcome(request), Pauses()
         self._reads = SkippedReads(self.batches)
         context.inventory.shard = self.batches.shard
         self._script: Participant | None = None
@@ -97,6 +98,7 @@ class GossipLoop(Engine):
         if (scope := self._context.scope) is not None:  # so that older tensors stay out of the state
             self._patches.enter_context(scope.tracking_followers())
             self._patches.enter_context(scope.keeping_results_private())
+        self._patches.enter_context(self._pauses.active())  # early, because later handlers look at their callers
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
@@ -120,6 +122,7 @@ class GossipLoop(Engine):
             result, script = load(*args, **options), self._script
             if script is not None and script.has_mean and script.model.fits and self._times.pace.num_machines > 1:
                 self._outcome.has_replaced = script.model.has_changed
+                self._outcome.is_mean = script.provenance.is_mean
             return result
 
         return new
@@ -188,6 +191,8 @@ class GossipLoop(Engine):
         if (script := self._script) is None or os.getpid() != self._pid:
             return
         self._reads.end_loop()
+        if not stop_signals.received:
+            self._pauses.suspend()
         if script.is_stopped:
             script.leave_loop()
             self._phases.end_loop(script.model)
@@ -213,6 +218,7 @@ class GossipLoop(Engine):
     def blame(self, error: BaseException) -> BaseException:
         """If the script exits inside its loop, keep its variables for the last checkpoint. Only the exception still refers to them."""
         if isinstance(error, SystemExit) and not error.code and self._script is not None and os.getpid() == self._pid:
+            self._pauses.suspend()
             try:
                 self._script.skipped.reach(Moment.AFTER_LOOP)
             except ClusterError as failure:
@@ -223,9 +229,11 @@ class GossipLoop(Engine):
         """Leave the cluster. `is_complete` is whether the script ended normally."""
         if os.getpid() != self._pid:
             return
+        self._pauses.suspend()
         if is_complete and self._script is not None:
             self._finish(self._script)
         # At the very end, so that no output of the script hides them.
+        self._pauses.files.report()
         if isinstance(self._phases.difference, Event):
             emit(self._phases.difference)
         elif self._phases.difference:
@@ -273,6 +281,7 @@ class GossipLoop(Engine):
 
     def _before_step(self, samples: float, *_: object) -> bool:
         """Return whether the optimizer steps with its local gradient. If not, `all_reduce` is called next."""
+        self._pauses.end()
         if self._daemon.is_open and (self._script is None or self._end_phase(self._script)):
             self._begin()
         if (script := self._script) is None or (optimizer := self.gradients.summing) is None:
@@ -287,6 +296,7 @@ class GossipLoop(Engine):
         return script.before_step(optimizer, samples)
 
     def _after_step(self, optimizer: Optimizer) -> None:
+        self._pauses.suspend()
         if (script := self._script) is None or not self._daemon.is_open:
             self._steps_alone += 1
             return
@@ -312,6 +322,8 @@ class GossipLoop(Engine):
                 self._sites.after_step(script, optimizer)
             if self.gradients.is_between_steps:
                 self._use_part()
+            if isinstance(script, OwnSteps) and not script.has_mean:
+                self._pauses.watch(script)
 
     # phases
 

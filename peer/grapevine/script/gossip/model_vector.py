@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final
@@ -14,7 +15,8 @@ from torch.optim import Optimizer
 
 from grapevine.channel.gossip import PhaseModel
 from grapevine.channel.shared_memory import make_file, map_vector
-from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host, pairs_of
+from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
+from grapevine.script.patching import unpatched
 from grapevine.script.state.model_buffers import Buffer, ModelBuffers, models_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import named_weights
@@ -22,6 +24,13 @@ from grapevine.system.torch_internals import BatchNorm, NormBase
 
 #: A buffer with a value of this magnitude is not averaged.
 LARGEST: Final = 1e30
+#: A sample of the model has about this many elements from each of this many parameters.
+NUM_SAMPLED: Final = 8
+
+
+def are_equal(one: Tensor, other: Tensor) -> bool:
+    """Compare two tensors in the precision of the vector. The result is not recorded as a read of the script."""
+    return bool(unpatched(torch, "equal")(one.detach().float().cpu(), other.detach().float().cpu()))
 
 
 def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -111,7 +120,36 @@ class ModelVector:
     def has_changed(self) -> bool:
         """Whether the parameters differ from the vector."""
         pairs = zip(self._pairs(), map(_real, self.parameters), strict=False)
-        return not all(torch.equal(pair.on_host.to(each.dtype).view(each.shape), each.cpu()) for pair, each in pairs)
+        return not all(are_equal(pair.on_host.to(each.dtype).view(each.shape), each) for pair, each in pairs)
+
+    def holds(self, parameter: Tensor) -> bool:
+        return id(parameter) in self._ids
+
+    def shares_memory(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether any of these tensors is a parameter, or its alias from a `state_dict`."""
+        return not {each.data_ptr() for each in self.parameters}.isdisjoint(each.data_ptr() for each in tensors)
+
+    def sample(self) -> list[Tensor]:
+        """Return copies of a few weights, with which a later change can be noticed without reading the whole model."""
+        chosen = self.parameters[:: -math.ceil(len(self.parameters) / NUM_SAMPLED)]
+        return [_real(each).detach().flatten()[:: each.numel() // NUM_SAMPLED + 1].clone() for each in chosen]
+
+    def swap_in(self, other: Tensor) -> list[Tensor]:
+        """Load another vector [d] into the model, and return the model's values for `swap_out`."""
+        tensors = [*map(_real, self.tensors())]
+        own, pairs = [each.detach().to("cpu", copy=True) for each in tensors], pairs_of(other, tensors)
+        self._repair_variances(pairs[len(self.parameters) :])
+        copy_from_host(pairs)
+        torch.clear_autocast_cache()
+        return own
+
+    def swap_out(self, other: Tensor, own: Sequence[Tensor]) -> None:
+        """Undo `swap_in`, except for the elements that the script has changed since."""
+        if self.fits:
+            for (shown, tensor), before in zip(pairs_of(other, [*map(_real, self.tensors())]), own, strict=True):
+                now = tensor.detach().cpu()
+                overwrite(tensor, before.where(now == shown.view(now.shape).to(now.dtype), now))
+            torch.clear_autocast_cache()
 
     def read(self) -> None:
         """Copy the model into the vector."""
@@ -133,12 +171,16 @@ class ModelVector:
         return target
 
     def write_buffers(self) -> None:
-        """Copy only the buffers into the model. Running variances get their absolute value, because an update can make them negative."""
+        """Copy only the buffers into the model."""
         pairs = pairs_of(self.vector[self.message.num_params :], self.tensors()[len(self.parameters) :])
+        self._repair_variances(pairs)
+        copy_from_host(pairs)
+
+    def _repair_variances(self, pairs: Sequence[Pair]) -> None:
+        """Give running variances their absolute value, because an update can make them negative."""
         for buffer, pair in zip(self._buffers, pairs, strict=True):
             if buffer.name == "running_var":
                 pair.on_host.abs_()
-        copy_from_host(pairs)
 
     def tensors(self) -> list[Tensor]:
         return [*self.parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]

@@ -30,6 +30,7 @@ ONE_SITE: Final = (
     f"{REPLACED}. These weights come from one site; keep the averaged model, or use ring-all-reduce without "
     "--local-steps"
 )
+EARLIER_MEAN: Final = "after its loop, the script loaded the averaged model of an earlier step"
 ALONE: Final = (
     "this site ran its last steps without the cluster, so its model may have forgotten the data of the other sites"
 )
@@ -41,11 +42,13 @@ class Outcome:
 
     Attributes:
         has_replaced: Whether the script loaded other weights after its loop.
+        is_mean: Whether those weights are a mean from inside the loop.
         was_alone: Whether it ran steps without its daemon.
     """
 
     request: ClusterRequest
     has_replaced: bool = False
+    is_mean: bool = False
     was_alone: bool = False
     _lost_earlier: set[int] = field(default_factory=set)
     _split_earlier: str = ""
@@ -85,12 +88,8 @@ class Outcome:
         if isinstance(script, CommonSteps):
             return [f"{REPLACED}; other peers may have loaded different weights"] * self.has_replaced
         if self.has_replaced:
-            return [f"{REPLACED}; files saved inside the loop contain this peer's local model"]
-        mean = (
-            "after its loop, the script received the averaged model; metrics and files from inside the loop reflect this "
-            "peer's local model"
-        )
-        return [mean] * (script.has_mean and is_common)
+            return [EARLIER_MEAN if self.is_mean else f"{REPLACED}; these weights are not a mean of the cluster"]
+        return ["after its loop, the script received the averaged model"] * (script.has_mean and is_common)
 
     def failure(self, script: Participant) -> ClusterError | None:
         """Return why a script that ends now lacks the result of the training."""
@@ -99,7 +98,7 @@ class Outcome:
             return ClusterError(EARLY_PHASE, ExitCode.CONFIG)
         if script.mixed.averaged.is_premature if script.has_mean else steps < script.first[0]:
             return ClusterError(PREMATURE.format(steps, position), ExitCode.CONFIG)
-        if self.request.has_own_data and self.has_replaced and not isinstance(script, CommonSteps):
+        if self.request.has_own_data and self.has_replaced and not (self.is_mean or isinstance(script, CommonSteps)):
             return ClusterError(ONE_SITE, ExitCode.INCOMPLETE)
         if self.request.has_own_data and self.was_alone:
             return ClusterError(ALONE, ExitCode.INCOMPLETE)

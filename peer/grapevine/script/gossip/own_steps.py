@@ -10,12 +10,15 @@ import math
 import time
 from typing import Any, Final
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
-from grapevine.channel.gossip import MixGradient
+from grapevine.channel.gossip import MeanReply, MeanRequest, MixGradient
+from grapevine.script import stop_signals
 from grapevine.script.gossip.gradient_slots import GradientSlots
+from grapevine.script.gossip.model_vector import are_equal
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import own_state, packed
 from grapevine.script.step_gradients.gradient_vector import GradientVector
@@ -39,6 +42,34 @@ class OwnSteps(Participant):
         self.slots, self._report_seconds = slots, 0.0
         self._has_moved = False  # since the last report
         self._is_stale = False  # whether the model is stale because the loop skipped steps
+        self._sample: list[Tensor] = []  # of the weights after the last step, if the vector lacks them
+
+    @property
+    def has_others(self) -> bool:
+        return self._daemon.num_others > 0
+
+    @property
+    def can_get_mean(self) -> bool:
+        return self.has_others and self._daemon.is_open and not (self._awaits_reply or stop_signals.received)
+
+    @property
+    def has_other_weights(self) -> bool:
+        """Whether the script has changed its weights since its last step, for instance to evaluate an EMA or its best model."""
+        if not self.model.fits:
+            return True
+        return not all(map(are_equal, self._sample, self.model.sample())) if self._has_moved else self.model.has_changed
+
+    def get_mean(self, seconds: float) -> Tensor | None:
+        """Return the mean [d] of all replicas, or None if it takes longer than `seconds`."""
+        has_moved, self._has_moved = self._has_moved, False
+        if has_moved:
+            self.model.read()
+        with torch.inference_mode(False):
+            vector, own = self.model.vector, self.model.vector.clone()
+            reply = self.ask(MeanRequest(self._take_report(has_moved=has_moved), seconds))
+            mean = vector.clone() if isinstance(reply, MeanReply) and reply.has_mean else None
+            vector.copy_(own)
+        return mean
 
     @property
     def _keeps_gradient(self) -> bool:
@@ -71,6 +102,8 @@ class OwnSteps(Participant):
         self._is_stale |= self.skips
         self._has_moved |= self.samples > 0
         super().after_step(optimizer)
+        if self._has_moved:
+            self._sample = self.model.sample()
 
     def _between_steps(self) -> None:
         self._restore(is_in_step=False)

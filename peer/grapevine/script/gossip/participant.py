@@ -5,6 +5,7 @@ A loop that joins late or resumes skips steps, using almost empty batches, until
 
 from __future__ import annotations
 
+import json
 import time
 from abc import ABC, abstractmethod
 from functools import cache
@@ -17,7 +18,7 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.channel.connection import Message
-from grapevine.channel.gossip import MixedModel, MixGradient, ReportRequest, StepsReport
+from grapevine.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient, ReportRequest, StepsReport
 from grapevine.channel.messages import SaveState
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.members.site_lengths import Lengths, SitePlan
@@ -26,6 +27,7 @@ from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.base_settings import SettingsHistory
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.model_vector import ModelVector
+from grapevine.script.gossip.provenance import Provenance
 from grapevine.script.gossip.saved_state import Received
 from grapevine.script.gossip.skipped_reads import SkippedReads
 from grapevine.script.gossip.skipped_state import Moment, SkippedState
@@ -83,8 +85,9 @@ class Participant(ABC):
         self._reads = reads
         self.model, self.count, self.mixed = model, StepCount(), MixedModel()
         self.skipped = SkippedState(inventory, gradients, self.count, request)
+        self.provenance = Provenance(model.parameters)
         self.first, self.samples = (0, 0), 0.0
-        self.has_mean = self.is_stopped = self._awaits_reply = False
+        self.has_mean = self.is_stopped = self._awaits_reply = self._is_pausing = False
         self.say_once = cache(print_notice)
         self._daemon, self._request, self._gradients, self._times = daemon, request, gradients, times
         self._rates: dict[int, float] = {}  # by the index of the all-reduce within its step
@@ -171,6 +174,8 @@ class Participant(ABC):
         """Wait until the other loops have ended too, and continue with the global model."""
         self._report(leaves=True)
         self.has_mean = self.mixed.has_model
+        if self.has_mean:
+            self.provenance.add_mean()
         self.leave_loop()
 
     def leave_loop(self) -> None:
@@ -218,7 +223,7 @@ class Participant(ABC):
     def _replayed(self, ends_phase: bool) -> dict[str, Any]:
         """Return what a script needs to skip the steps so far. After the end of a phase, the next one has the inventory."""
         inventory = {} if ends_phase else {"inventory": self.skipped.state(has_left_loop=self.has_mean)}
-        return {"reads": self._reads.state(), **inventory}
+        return {"reads": self._reads.state(), "means": json.dumps([*self.provenance.means]), **inventory}
 
     @abstractmethod
     def _pack(self, *, ends_phase: bool) -> Tensor | None: ...
@@ -233,10 +238,13 @@ class Participant(ABC):
 
     # requests
 
-    def ask(self, request: StepsReport | Lengths | MixGradient, since: float | None = None) -> Message | None:
+    def ask(
+        self, request: StepsReport | Lengths | MixGradient | MeanRequest, since: float | None = None
+    ) -> Message | None:
         """Send a request, and return the reply, or None if the daemon exited. `since` is when the loop began to prepare the request."""
         self._finish_request()
         since, self._awaits_reply = since or time.monotonic(), True
+        self._is_pausing = isinstance(request, MeanRequest)
         self._daemon.send(request)
         if isinstance(request, StepsReport) and request.leaves and self._is_silent(PATIENT_SECONDS):
             print_notice("the training loop ended; waiting for the other peers and the averaged model")
@@ -251,8 +259,8 @@ class Participant(ABC):
             if self._is_silent(SLOW_SECONDS):
                 self.say_once(SLOW_SITE)
             message = self._daemon.receive()
-            self._awaits_reply = not isinstance(message, MixedModel | SitePlan | MixGradient | None)
-            if isinstance(message, SaveState):
+            self._awaits_reply = not isinstance(message, MixedModel | SitePlan | MixGradient | MeanReply | None)
+            if isinstance(message, SaveState) and not self._is_pausing:
                 self.save()
             elif isinstance(message, MixedModel):
                 self._load(message)
@@ -273,6 +281,11 @@ class Participant(ABC):
 
     def _report(self, since: float | None = None, **fields: Any) -> None:
         """Report the steps since the last report to the daemon. `fields` are additional fields of `StepsReport`."""
+        self.ask(self._take_report(**fields), since)
+        self._report_at = time.monotonic() + REPORT_SECONDS
+        self._times.print_news(self.mixed, self.count.plan)
+
+    def _take_report(self, **fields: Any) -> StepsReport:
         moved, loss = (
             self._times.take()._replace(keeps_training=self._request.keeps_training, **fields),
             self._times.loss,
@@ -282,18 +295,18 @@ class Participant(ABC):
             moved = moved._replace(loss=sum(map(float, losses)))
         moved = moved._replace(steps=self.count.steps, num_stepped=self.count.num_stepped, opened=self.mixed.opened)
         moved = moved._replace(base_rates=tuple(self._base_rates.values()))
-        self.ask(moved._replace(rates=() if self.skips else tuple(self._rates.values())), since)
-        self._report_at = time.monotonic() + REPORT_SECONDS
-        self._times.print_news(self.mixed, self.count.plan)
+        return moved._replace(rates=() if self.skips else tuple(self._rates.values()))
 
     def _load(self, reply: MixedModel) -> None:
         was_over, self.mixed = self.mixed.is_over, reply
         self.skipped.skip_to(reply.position)
         if reply.state or reply.moments:
             self._state = Received(reply)
-            self._state.replay(self._reads, self.skipped)
+            self._state.replay(self._reads, self.skipped, self.provenance)
         if reply.has_model:
             self.model.write()
+            if reply.is_over and not was_over:
+                self.provenance.add_mean()
         if reply.has_model or reply.sum is not None:
             self._in_round = 0
         if reply.rates and self.count.plan.stride == 1 and not reply.is_outvoted:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,6 +16,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from grapevine.channel.gossip import MixedModel, SumKey
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.script.gossip.provenance import Provenance
 from grapevine.script.gossip.skipped_reads import SkippedReads
 from grapevine.script.gossip.skipped_state import SkippedState
 from grapevine.script.state.optimizer_state import StateError, schedulers_of
@@ -81,11 +83,12 @@ class Received:
     def __init__(self, reply: MixedModel) -> None:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
-    def replay(self, reads: SkippedReads, skipped: SkippedState) -> None:
-        """Pass on the tensor reads and the inventory. Checkpoints of version 0.3 and earlier have neither. Raises ClusterError."""
+    def replay(self, reads: SkippedReads, skipped: SkippedState, provenance: Provenance) -> None:
+        """Pass on the tensor reads, the known means and the inventory. Checkpoints up to version 0.3 have none. Raises ClusterError."""
         with suppress(BadSnapshot, LookupError, TypeError, AttributeError, ValueError):
             if self._own:
                 reads.replay((state := unpack_tree(self._own))["reads"])
+                provenance.means.extend(map(int, json.loads(state.get("means", "[]"))))
                 skipped.expect(state["inventory"])
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:

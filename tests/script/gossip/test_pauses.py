@@ -1,0 +1,158 @@
+"""Tests that a gossip script evaluates and saves the mean of all replicas inside its loops."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+from grapevine.script.gossip.mean_budget import FRACTION, FREE_SECONDS, MeanBudget
+from tests.script.gossip.runs import printed, run_local
+from tests.script.machines import Start
+
+NIGHTLY = pytest.mark.nightly
+BEGIN = """
+import copy, sys, torch
+from torch import nn
+from grapevine.script.gossip import mean_budget
+
+mean_budget.FREE_SECONDS = 600.0  # the computer may be busy
+site = int(sys.argv[1][-1])
+"""
+#: A step adds 1 to the weight at site 0, and 3 at site 1. So the mean grows by 2, and no replica equals it.
+COUNTING = f"""{BEGIN}
+model = nn.Linear(1, 1, bias=False)
+nn.init.zeros_(model.weight)
+optimizer, one = torch.optim.SGD(model.parameters(), 1.0), torch.ones(1)
+
+def step():
+    optimizer.zero_grad()
+    (-(1 + 2 * site) * (output := model.train()(one))).backward()
+    optimizer.step()
+    return output.item()
+"""
+EXACT = "--algorithm dpsgd --partition own --closing barrier --weighting peers"
+
+
+def run(machine: Start, folder: Path, script: str, options: str = EXACT) -> list[str]:
+    (folder / "pausing.py").write_text(script)
+    return run_local(machine, folder, 2, options, script="pausing.py")
+
+
+@pytest.mark.processes
+def test_each_kind_of_pause_shows_the_mean_and_the_training_continues_from_the_replica(
+    machine: Start, tmp_path: Path
+) -> None:
+    lines = """
+def saved():
+    torch.save(obj=[model.weight], f=f"{site}.pt")
+    return torch.load(f"{site}.pt")[0]
+
+def swapped():
+    own = model.weight.item()
+    model.weight.data.fill_(-7.0)
+    print("swapped", model.eval()(one).item())
+    model.weight.data.fill_(own)
+    return model.eval()(one)
+
+reads = [
+    lambda: model.eval()(one),
+    torch.inference_mode()(lambda: model(one)),
+    lambda: model.state_dict()["weight"],
+    lambda: copy.deepcopy(model).weight,
+    saved,
+    swapped,
+]
+replica = 0.0
+for read in reads:
+    assert step() == replica
+    step()
+    replica = model.weight.item()
+    print("read", read().item())
+    assert model.weight.item() != replica
+print("final", model.weight.item())
+"""
+    for output in run(machine, tmp_path, COUNTING + lines):
+        assert [*map(float, re.findall(r"(?m)^read (.*)", output))] == pytest.approx([4, 8, 12, 16, 20, 24])
+        assert (printed("swapped", output), printed("final", output)) == pytest.approx((-7, 24))
+        assert "local replica" not in output
+
+
+@pytest.mark.processes
+def test_files_beyond_the_budget_are_named_and_hold_the_evaluated_replica(machine: Start, tmp_path: Path) -> None:
+    lines = """
+for number in range(1, 7):
+    step()
+    print(f"ema-{number}", model.state_dict()["weight"].item())
+    if number == 3:
+        torch.save(model.state_dict(), "mean.pt")
+    if number == 5:
+        mean_budget.FREE_SECONDS = -600.0
+        print("evaluated", model.eval()(one).item())
+        mean_budget.FREE_SECONDS = 600.0
+        best = copy.deepcopy(model.state_dict())
+        torch.save(model.state_dict(), "last.pt")
+        torch.save(torch.ones(1, 1), "other.pt")
+torch.save(best, "best.pt")
+torch.save(model.state_dict(), "last.pt")
+"""
+    output, _ = run(machine, tmp_path, COUNTING + lines)
+    assert printed("ema-3", output) < 5.9
+    assert torch.load(tmp_path / "mean.pt")["weight"].item() == pytest.approx(6)
+    assert torch.load(tmp_path / "best.pt")["weight"].item() == printed("evaluated", output) < 9.9
+    assert "last.pt holds this peer's local replica" in output
+    assert "instead of the cluster's mean: best.pt\n" in output
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--algorithm matcha",
+        *(pytest.param(f"--algorithm {each}", marks=NIGHTLY) for each in ("ad-psgd", "relay", "sync-sgd")),
+        *(pytest.param(f"--algorithm {each} --local-steps 4", marks=NIGHTLY) for each in ("dpsgd", "diloco")),
+    ],
+)
+def test_sites_share_their_best_model_in_a_loop_over_seeds(options: str, machine: Start, tmp_path: Path) -> None:
+    lines = """
+x, probe = torch.randn(80, 4) + site, torch.eye(4)
+for seed in range(2):
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    for epoch in range(3):
+        for batch in torch.utils.data.DataLoader(x, 8):
+            optimizer.zero_grad()
+            (model.train()(batch) - batch[:, site, None]).square().mean().backward()
+            optimizer.step()
+        print("score", score := model.eval()(probe).sum().item())
+        if epoch == 1:
+            best, best_score = copy.deepcopy(model.state_dict()), score
+    model.load_state_dict(best)
+    assert model.eval()(probe).sum().item() == best_score
+    torch.save(model, f"{seed}.pt")
+"""
+    outputs = run(machine, tmp_path, BEGIN + lines, f"--partition own {options}")
+    one, other = (re.findall(r"(?m)^score .*", each) for each in outputs)
+    assert one == other
+    assert len({*one}) == 6
+    assert "local replica" not in outputs[0]
+
+
+@pytest.mark.parametrize("mean_seconds", [0.5, 35.0, 1e9])
+def test_a_script_that_evaluates_in_each_step_waits_for_a_bounded_share_of_its_time(mean_seconds: float) -> None:
+    budget, now, num_means = MeanBudget(0.0), 0.0, 0
+    for step in range(1, 5000):
+        if allowed := budget.allowance(0, now := now + 1):
+            budget.charge(0, now, now := now + min(allowed, mean_seconds), has_failed=allowed < mean_seconds)
+            num_means += allowed >= mean_seconds
+        assert now - step <= FREE_SECONDS + FRACTION * now + min(mean_seconds, 35.0)
+    assert num_means >= FRACTION * now / 2 // mean_seconds
+
+
+def test_a_frequent_reader_leaves_the_budget_of_a_checkpoint() -> None:
+    budget = MeanBudget(0.0)
+    for began in 0.0, 9.0:
+        budget.charge(0, began, began + 9, has_failed=False)
+    assert budget.allowance(0, 18.0) == 0 < budget.allowance(1, 18.0)
