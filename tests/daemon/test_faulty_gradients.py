@@ -80,7 +80,8 @@ def test_a_faulty_gradient_stays_out_of_the_residuals_of_compression() -> None:
 
 
 def test_a_quarantined_largest_site_sets_neither_weights_nor_settings() -> None:
-    sites, offers = [*map(Site, range(3))], [{"rate": 0.2, "marks": (2.0,) * 16}, {"stride": 4}, {"stride": 4}]
+    sites = [*map(Site, range(3))]
+    offers: list[dict[str, Any]] = [{"rate": 0.2, "marks": (2.0,) * 16}, {"stride": 4}, {"stride": 4}]
     for _ in range(2):
         entry = step(sites, scaled(255), offers)
         assert [each.ring.source for each in sites] == [1, None, None]
