@@ -22,6 +22,7 @@ from grapevine.options.methods import (
     HasParameterServer,
     MixingOptions,
     RandomGraphs,
+    RobustMixing,
     SyncSGDOptions,
 )
 from grapevine.options.plug_ins import is_plug_in
@@ -94,6 +95,10 @@ def _conflicts(config: Config) -> Iterator[str]:
             yield f"--wire-dtype: {wire} needs fixed edges, but --random-graph-every changes them; use bf16 or fp16"
     if _consensus_step(config) is not None and not wire.keeps_replicas:
         yield f"--consensus-step: this option has no effect with --wire-dtype {wire}, only with int8 and top-k:R; leave it out"
+    if _num_faulty(config) and wire.keeps_replicas:
+        yield f"--clipped-gossip: this option needs whole models, but --wire-dtype {wire} sends changes; use bf16 or fp16"
+    if _num_faulty(config) and config.task == TIMING:
+        yield f"--clipped-gossip: --task {TIMING} has no model to clip; leave it out"
     if config.optimizer != "sgd" and kind.plain_sgd:
         yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
     samples = config.batch_size * config.local_steps
@@ -125,6 +130,21 @@ def _is_time_varying(config: Config) -> bool:
 
 def _consensus_step(config: Config) -> float | None:
     return config.method.consensus_step if isinstance(config.method, MixingOptions) else None
+
+
+def _num_faulty(config: Config) -> int | None:
+    return config.method.clipped_gossip if isinstance(config.method, RobustMixing) else None
+
+
+def _check_degrees(config: Config, topology: Topology) -> None:
+    """Raise ConfigError if all neighbours of a peer may be faulty according to --clipped-gossip."""
+    if num_faulty := _num_faulty(config):
+        degree, peer = min((len(topology.neighbors(peer)), peer) for peer in range(config.peers))
+        if degree <= num_faulty:
+            raise ConfigError(
+                f"--clipped-gossip: each peer needs at least {num_faulty + 1} neighbours, but peer {peer} has {degree}; "
+                "use more peers, or a denser --topology"
+            )
 
 
 def make_topology(config: Config) -> tuple[Topology, Schedule | None]:
@@ -162,6 +182,7 @@ def make_schedule(config: Config, *, ignore_weights: bool = False) -> Schedule:
     if not ignore_weights:
         check_edge_weights(config)
     topology, varying = make_topology(config)
+    _check_degrees(config, topology)
     if isinstance(config.method, RandomGraphs) and (every := config.method.random_graph_every):
         graph = config.options_of("topology")
         varying = RandomGraphSchedule(topology.name, config.peers, every=every, seed=config.seed, **graph)

@@ -194,7 +194,7 @@ class Config(BaseModel):
     scenario: str = Field(
         "none",
         description="Emulate heterogeneous machines or a slow network: none, one-4x, one-10x, exp, hetero-1-to-4, bimodal, pareto, "
-        "pause, wan, or a TOML file with your own scenario",
+        "pause, wan, faulty (a misconfigured peer; only in simulations), or a TOML file with your own scenario",
     )
     straggler: tuple[str, ...] = Field(
         (),

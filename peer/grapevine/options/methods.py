@@ -125,6 +125,15 @@ class MixingOptions(LocalStepsOptions):
         return super().conflict(config)
 
 
+class RobustMixing(MixingOptions):
+    clipped_gossip: int | None = Field(
+        default=None,
+        ge=1,
+        description="Robust mixing with ClippedGossip: limit how far a neighbour can move a peer's model. The value is the number of "
+        "faulty neighbours to tolerate (default: no clipping) [alike]",
+    )
+
+
 class RandomGraphs(Options):
     """The options of an algorithm that also converges if peers get other neighbours during the run."""
 
@@ -179,15 +188,15 @@ class SharedBatchOptions(Compressing):
         return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
 
 
-class DPSGDOptions(MixingOptions, RandomGraphs):
+class DPSGDOptions(RobustMixing, RandomGraphs):
     pass
 
 
-class PlugInOptions(DPSGDOptions):
+class PlugInOptions(MixingOptions, RandomGraphs):
     """The options of every plug-in algorithm. They do not depend on its class, so a config can be validated without importing it."""
 
 
-class MatchaOptions(MixingOptions):
+class MatchaOptions(RobustMixing):
     budget: Budget = 0.5
 
 

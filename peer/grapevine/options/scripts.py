@@ -50,10 +50,11 @@ OF_ALL: Final = (
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
     *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step", "max_staleness"),
-    *("outer_lr", "outer_momentum", "head"),
+    *("outer_lr", "outer_momentum", "head", "clipped_gossip"),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
+_OF_GRAPHS: Final = {"topology", "random_graph_every", "consensus_step", "max_staleness", "clipped_gossip"}
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
@@ -154,7 +155,7 @@ class ScriptOptions:
             reloads_data=given.get("reload_data", False),
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
-            mix_gradients=given.get("mix_gradients"),
+            mix_gradients=False if given.get("clipped_gossip") else given.get("mix_gradients"),
             keeps_training=given.get("keep_training", False),
             trusts_optimizer=given.get("trust_optimizer", False),
             freeze_batch_norm=given.get("freeze_batch_norm"),
@@ -247,7 +248,7 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     implied: dict[str, Any]
     if "algorithm" in given:
         implied = {"algorithm": given["algorithm"]}
-    elif has_own_data and not given.keys() & {"topology", "random_graph_every", "consensus_step", "max_staleness"}:
+    elif has_own_data and not given.keys() & _OF_GRAPHS:
         implied = {"algorithm": "ring-all-reduce"}  # it is closest to one machine on non-IID data
     elif "topology" in given or default_algorithm(without_steps) != SHARED_BATCH:
         implied = {"algorithm": "dpsgd"}
@@ -292,6 +293,8 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
             yield f"{flag(name)}: use at least {least}, not {size!r}"
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
+    if given.get("mix_gradients") and given.get("clipped_gossip"):
+        yield "--mix-gradients: --clipped-gossip clips only models, not gradients; leave one of the two out"
     for name in _OF_SITES:
         if given.get(name) and config.partition != "own":
             yield f"{flag(name)}: this option needs --partition own"

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from grapevine.options.methods import RobustMixing
 from grapevine.protocols.gossip.algorithm import (
     Algorithm,
     PeerState,
@@ -26,6 +27,7 @@ from grapevine.protocols.gossip.algorithm import (
     mix_,
     mixing_weights,
 )
+from grapevine.protocols.gossip.clipping import Clipping
 from grapevine.protocols.gossip.effects import (
     Accumulate,
     Accumulated,
@@ -156,6 +158,8 @@ class GossipAlgorithm(Algorithm):
         wire = state.wire.name
         kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
         self.mixing = kind(state, self.outliers)
+        num_faulty = state.options.clipped_gossip if isinstance(state.options, RobustMixing) else None
+        self._clipping = Clipping(state, num_faulty) if num_faulty else None
         self._last_mix: MixResult | None = None  # None if exchanges end with their round
 
     def enable_carrying(self) -> None:
@@ -187,13 +191,19 @@ def model_exchange(algorithm: GossipAlgorithm, plan: RoundPlan) -> Exchange | Mi
 def mix_models(algorithm: GossipAlgorithm, plan: RoundPlan, answer: Inbox | MixResult, done: Accumulated) -> Update:
     """Mix the received models into this peer's model, and return an `Update` that reports the work `done`."""
     if isinstance(answer, Inbox):
-        return algorithm.mixing.mix_(plan, answer, done)
+        return _mix(algorithm, plan, answer, done, {})
     algorithm._last_mix, pairs = answer._replace(pairs={}), answer.pairs.items()
     planned = dict(zip(plan.neighbors, plan.weights, strict=True))
     if (agreed := {**planned, **{j: pair.weight for j, pair in pairs}}) != planned:
         plan = make_plan(plan.round, plan.peer, agreed)
     inbox = Inbox({j: pair.received for j, pair in pairs}, answer.lost)
-    return algorithm.mixing.mix_(plan, inbox, done, {j: pair.sent for j, pair in pairs if pair.staleness})
+    return _mix(algorithm, plan, inbox, done, {j: pair.sent for j, pair in pairs if pair.staleness})
+
+
+def _mix(algorithm: GossipAlgorithm, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor]) -> Update:
+    if algorithm._clipping is not None:
+        plan = algorithm._clipping.clip(plan, inbox.vectors, late)
+    return algorithm.mixing.mix_(plan, inbox, done, late)
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
