@@ -99,6 +99,9 @@ class StubService:
     def on_caller(self, member: Record, run: str) -> None:
         pass
 
+    def evict(self, order: wire.Eviction) -> str:
+        return ""
+
     def invitation(self) -> wire.Invitation:
         return wire.Invitation()
 

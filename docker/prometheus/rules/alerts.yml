@@ -128,6 +128,15 @@ groups:
           description: The site has been missing for {{ $value | humanizeDuration }}. The model forgets its data unless it rejoins.
           runbook: docs/guides/monitoring.md#grapevinesitemissing
 
+      - alert: GrapevineFaultyPeer
+        expr: max by (run, peer, verdict, reason) (grapevine_faulty) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: Peer {{ $labels.peer }} of run {{ $labels.run }} is {{ $labels.verdict }}
+          description: 'It differs from the other peers (reason: {{ $labels.reason }}). Check its data and its options.'
+          runbook: docs/guides/monitoring.md#grapevinefaultypeer
+
       # The distance always grows in the first minutes, so the alert compares it with its value five minutes earlier. The second condition
       # detects NaN, which is not equal to itself.
       - alert: GrapevineConsensusDistanceGrows

@@ -13,7 +13,9 @@ import json
 import logging
 import os
 import re
+import shutil
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -122,6 +124,7 @@ class CheckpointFolder:
 
     def __init__(self, folder: Path, peer: int) -> None:
         self.path = folder / f"peer-{peer}"
+        self._kept: list[Path] = []
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             if not os.access(self.path, os.W_OK | os.X_OK):
@@ -151,6 +154,26 @@ class CheckpointFolder:
         rotation.write(path, path.with_suffix(".partial"), packed.numpy().data)
         return path
 
+    def keep_before(self, round: int, *, only_oldest: bool = False) -> Path | None:
+        """Link the checkpoints that precede a round into FOLDER/before-round-N, and return that folder, or None without any.
+
+        Of these folders, a process keeps its first and its latest one. Raises OSError.
+        """
+        target, files = self.path.parent / f"before-round-{round}" / self.path.name, _files_in(self.path)
+        if target not in self._kept:
+            if not (earlier := files[:1] if only_oldest else [file for file in files if _precedes(file, round)]):
+                return None
+            target.mkdir(parents=True, exist_ok=True)
+            for file in earlier:
+                with suppress(FileNotFoundError):  # a concurrent write has just pruned it
+                    _link_or_copy(file, target / file.name)
+            for replaced in self._kept[1:]:
+                shutil.rmtree(replaced, ignore_errors=True)
+                with suppress(OSError):  # other peers still have files in it
+                    replaced.parent.rmdir()
+            self._kept[1:] = [target]
+        return target.parent
+
     def begin(self, samples_clock: int, *, continues: bool) -> Path | None:
         """Prepare the folder for a training that begins at this sample clock (the number of samples on which the cluster has trained).
 
@@ -175,6 +198,21 @@ class CheckpointFolder:
     def close(self) -> None:
         if self._lock is not None:
             os.close(self._lock)
+
+
+def _precedes(file: Path, round: int) -> bool:
+    try:
+        return read(file, values=False).round <= round
+    except BadSnapshot:
+        return False
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    target.unlink(missing_ok=True)
+    try:
+        target.hardlink_to(source)
+    except OSError:
+        shutil.copyfile(source, target)
 
 
 def record_end(folder: Path, peer: int, limits: Mapping[str, Any]) -> None:

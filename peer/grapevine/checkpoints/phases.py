@@ -17,8 +17,12 @@ def phase_of(name: str) -> int:
     return int(found[1]) if (found := _ENDING.search(name)) else 1
 
 
+def first_run(run: str) -> str:
+    return _ENDING.sub("", run)
+
+
 def next_run(run: str) -> str:
-    return f"{_ENDING.sub('', run)}-phase-{phase_of(run) + 1}"
+    return f"{first_run(run)}-phase-{phase_of(run) + 1}"
 
 
 def folder_of(checkpoints: Path, phase: int) -> Path:

@@ -349,6 +349,25 @@ def top(
 
 
 @app.command()
+def evict(
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of a healthy peer of the cluster")],
+    peer: Annotated[int, typer.Argument(metavar="PEER", help="Id of the peer to remove")],
+    secret_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--secret-file",
+            help="File with the secret of the cluster; with per-site certificates, the authority's ca.secret",
+        ),
+    ] = None,
+) -> None:
+    """Remove a peer from a running cluster for the rest of the run."""
+    keyrings = _keyrings(address, secret_file, None)
+    from grapevine.cli.evict import evict
+
+    console.print(run_loop(evict(address, peer, keyrings)), soft_wrap=True, markup=False)
+
+
+@app.command()
 def secret(
     path: Annotated[Path | None, typer.Argument(help="File to create, readable by this user only")] = None,
 ) -> None:

@@ -19,6 +19,7 @@ from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.monitoring.terminal.table import (
     RECENT,
     Screen,
+    findings_in,
     format_gain,
     format_loss,
     format_progress,
@@ -69,7 +70,12 @@ async def _watch(crawl: Crawl, console: Console, every: float) -> None:
             crawl,
             every,
             lambda: console.print(
-                _totals(crawl), *_about_scripts(crawl), *_about_links(crawl), sep="; ", soft_wrap=True
+                _totals(crawl),
+                *_about_faults(crawl),
+                *_about_scripts(crawl),
+                *_about_links(crawl),
+                sep="; ",
+                soft_wrap=True,
             ),
         )
         return
@@ -109,9 +115,13 @@ def _header(crawl: Crawl) -> Text:
         how = (f" on {num_hosts} hosts" if num_hosts > 1 else " on one host") + ("" if shares_batches(first) else how)
     text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
     text.append_text(_totals(crawl))
-    for line in (*_about_scripts(crawl), *_about_links(crawl)):
+    for line in (*_about_faults(crawl), *_about_scripts(crawl), *_about_links(crawl)):
         text.append("\n").append_text(line)
     return text
+
+
+def _about_faults(crawl: Crawl) -> Iterator[Text]:
+    return (Text(finding.text, style="red not dim") for finding in findings_in(crawl.answering))
 
 
 def _about_scripts(crawl: Crawl) -> Iterator[Text]:

@@ -278,7 +278,7 @@ def open_folder(
                 f"--resume: can't read {path}, which has the options of the earlier runs; choose another --out"
             ) from None
         for name, value in settings.items():
-            if before.get(name) != value:
+            if before.get(name, value if name not in base.model_dump(exclude_unset=True) else None) != value:
                 difference = f"the runs in {folder} have {flag(name)} {before.get(name)}, not {value}"
                 raise ConfigError(f"--resume: {difference}; use the same options or choose another --out")
         for name, fingerprint in files.items():

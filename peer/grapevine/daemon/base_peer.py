@@ -17,12 +17,14 @@ from torch import Tensor
 from grapevine.assembly.elasticity import growth_obstacle
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.daemon.fault_watch import FaultWatch
 from grapevine.daemon.healing import keep_healing
 from grapevine.daemon.joining import Joining
 from grapevine.daemon.link_watch import LinkWatch
 from grapevine.daemon.peer_parts import Parts
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.digest import Digest
+from grapevine.members.findings import finding_of, findings
 from grapevine.members.records import Checkpoint, Member, State
 from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
@@ -36,13 +38,14 @@ from grapevine.options.config import SCRIPT, Config, options_of_run
 from grapevine.options.run_names import name_of
 from grapevine.protocols.gossip.broadcast import Broadcast
 from grapevine.protocols.gossip.coordination import Status
+from grapevine.protocols.gossip.partitions import component
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
 from grapevine.training.accumulator import Samples
 from grapevine.transport.base import Identity, Traffic, Transport
 from grapevine.transport.records import encode_script
-from grapevine.wire.gossip_pb2 import Invitation, Neighbor, StatusReply
+from grapevine.wire.gossip_pb2 import Eviction, Finding, Invitation, Neighbor, StatusReply
 from grapevine.wire.gossip_pb2 import State as StateInReply
 from grapevine_topology import Schedule
 
@@ -136,6 +139,10 @@ class BasePeer(ABC):
         self._link_watch = LinkWatch(
             self.control.coordination, self.transport, self.edge_rates, prints=config.task == SCRIPT
         )
+        self._fault_watch = FaultWatch(
+            self.control.coordination.members, self.monitor.note, prints=config.task == SCRIPT
+        )
+        self.control.evictions.on_own = self._leave_evicted
         self.monitor.parts = lambda: self.control.progress().parts
         self.monitor.end, self.monitor.reason = self._end_of_training, self._reason
 
@@ -202,7 +209,7 @@ class BasePeer(ABC):
         lag.start()
         try:
             self.monitor.start(control.coordination)
-            self._background.append(asyncio.create_task(self._link_watch.run()))
+            self._background += map(asyncio.create_task, (self._link_watch.run(), self._fault_watch.run()))
             yield
         finally:
             for task in self._background:
@@ -240,6 +247,8 @@ class BasePeer(ABC):
             self._background.append(asyncio.create_task(self._joining.keep_calling_first()))
         with suppress(Interrupted):
             await unless_stopped(self._stop_requested, self._joining.run())
+        if self.peer in self.control.evictions.orders:
+            self._raise_fatal()
 
     async def _defend_slot(self) -> None:
         """Whenever another process uses the id of this peer during the training, check which of the two keeps it."""
@@ -259,6 +268,10 @@ class BasePeer(ABC):
         """End the training of this peer."""
         self.stop_reason = self.stop_reason or reason
         self._interrupt()
+
+    def _leave_evicted(self) -> None:
+        self._fail(Fatal(ExitCode.EVICTED, f"peer {self.peer} was evicted by the operator, and can't rejoin this run"))
+        self._stop_requested.set()
 
     def _fail(self, fatal: Fatal) -> None:
         self._fatal = self._fatal or fatal
@@ -298,6 +311,21 @@ class BasePeer(ABC):
         if member.state is State.TRAINING:
             self.on_training_caller(member.address, run)
 
+    def evict(self, order: Eviction) -> str:
+        """Carry out the operator's order, unless the run needs that peer. Return why it is refused, or ""."""
+        peer, own = order.peer, self.control.coordination
+        others = {j for j in (self.peer, *own.connected()) if j != peer}
+        if own.members.get(peer) is None:
+            return "it has never joined this run"
+        if peer == parameter_server_of(self.config):
+            return "it is the parameter server, without which the run can't continue"
+        if not others:
+            return "it is the only peer; stop it instead"
+        is_fixed = own.healer is None and self.control.ring_watch is None
+        if is_fixed and component(min(others), others, lambda j: self.schedule.links(own.round, j)) != others:
+            return "the topology would be disconnected without it"
+        return "" if self.control.evictions.accept(order) else "the order is not signed by the cluster's authority"
+
     def invitation(self) -> Invitation:
         """Return what a new peer needs to join: the run's options, the addresses, and the empty slots.
 
@@ -306,7 +334,8 @@ class BasePeer(ABC):
         now, coordination = self._loop.time(), self.control.coordination
         num_slots = coordination.members.num_slots
         records = [coordination.members.get(slot) for slot in range(num_slots)]
-        empty = sorted(coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
+        empty = [slot for slot in coordination.empty_slots(now) if slot not in self.control.evictions.orders]
+        empty.sort(key=lambda slot: self._offered.get(slot, now) > now)
         new = [*range(num_slots, min(num_slots + NUM_NEW_SLOTS, self.identity.max_peers))]
         new.sort(key=lambda slot: self._offered.get(slot, now) > now)
         if (offered := empty or new) and self.config.task == SCRIPT:
@@ -339,6 +368,8 @@ class BasePeer(ABC):
             neighbors=self.links(),
             head=parameter_server_of(config),
             process=self.identity.process,
+            findings=[Finding(**each._asdict()) for each in findings(self.control.coordination.members)],
+            evictions=self.control.evictions.orders.values(),
             gain_reason=self._reason(),
             script=encode_script(self.script_status()),
             **with_further(PeerSummary.shown_in("status", self._measure()), StatusReply.DESCRIPTOR.fields_by_name),
@@ -386,6 +417,7 @@ class BasePeer(ABC):
             bytes_sent=sum(link.bytes_sent for link in links),
             bytes_received=sum(link.bytes_received for link in links),
             samples_of_workers={},
+            finding=finding_of(self.control.coordination.members.own),
             gain=self.control.progress().gain,
         )
 

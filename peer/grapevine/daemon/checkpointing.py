@@ -115,6 +115,26 @@ class Checkpointing:
 
         self._writing = asyncio.create_task(write(), name="checkpoint")
 
+    def keep_before(self, round: int, *, is_own_round: bool) -> str:
+        """Protect the checkpoints from before a fault. Return how to resume from them, or "" if there are none.
+
+        Args:
+            round: The round in which the fault began.
+            is_own_round: Whether this peer counts rounds like the faulty one. Otherwise it protects its oldest checkpoint.
+        """
+        if self._folder is None:
+            return ""
+        try:
+            kept = self._folder.keep_before(round, only_oldest=not is_own_round)
+        except OSError as error:
+            return f"The checkpoints from before the fault could not be kept: {error.strerror}"
+        if kept is None:
+            return ""
+        how = f"add --resume {kept}"
+        if self._config.task == SCRIPT:
+            how = f"replace the folders peer-* in {kept.parent} by the kept ones"
+        return f"Earlier checkpoints are kept in {kept}; to return to them, stop all peers, {how}, and start again"
+
     def failed(self, round: int, why: str) -> None:
         """Log that a checkpoint was not written, unless the last one failed for the same reason.
 

@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from grapevine.daemon.evictions import PREFIX as OF_EVICTION
+from grapevine.daemon.evictions import Evictions
 from grapevine.daemon.mean_model import MeanModel
 from grapevine.daemon.neighbors import Neighbors
 from grapevine.daemon.peer_parts import Parts
@@ -133,6 +135,7 @@ class ControlLinks:
             process=identity.process,
         )
         self.neighbors = Neighbors(self.coordination, transport, metrics)
+        self.evictions = Evictions(transport, self.coordination.members, self.on_members)
         records = self.coordination.dissemination
         records.wake_at = self._send_records_at
         self._records_timer: asyncio.TimerHandle | None = None
@@ -190,6 +193,7 @@ class ControlLinks:
         """Publish that this peer is about to exit. It closes its links itself, so their end is no longer logged as a failure."""
         self.announce(State.DRAINING, is_complete=is_complete)
         self._is_leaving = True
+        self.evictions.close()
         self.coordination.dissemination.wake_at = None
         if self._records_timer is not None:
             self._records_timer.cancel()
@@ -228,7 +232,7 @@ class ControlLinks:
             self.state_changed.set()
 
     def on_members(self, peer: int, members: Sequence[Member]) -> None:
-        changes = self.coordination.receive_members(peer, members, self._now())
+        changes = self.coordination.receive_members(peer, [*filter(self.evictions.admits, members)], self._now())
         urgent = [change for change in changes if change.is_urgent]
         for change in urgent:
             self._log_change(peer, change)
@@ -262,6 +266,7 @@ class ControlLinks:
         was_missing = peer in self._seen  # otherwise this is the first link to that peer
         self._seen.add(peer)
         self.refusals.pop(peer, None)
+        self.evictions.link_up(peer)  # before the records, which depend on the orders
         if self.coordination.link_up(peer, process, self._now()) and was_missing:
             log.warning("peer %d has a link to peer %d again", self.peer, peer, extra=event("link-back", neighbor=peer))
         for protocol in (self.stepping, self.broadcast_links, self.calling):
@@ -291,6 +296,8 @@ class ControlLinks:
         self.state_changed.set()
 
     def on_message(self, peer: int, data: bytes) -> str:
+        if data.startswith(OF_EVICTION):
+            return self.evictions.receive(data)
         if self.calling is not None and data.startswith(PREFIX):
             return self.calling.receive(peer, data)
         if self.means is not None and data.startswith(OF_MEAN):
@@ -316,6 +323,8 @@ class ControlLinks:
                 level = logging.ERROR if field in ("protocol", "revoked") else logging.WARNING
                 log.log(level, "peer %d has no link to peer %d: %s", self.peer, peer, sentence, extra=refused)
             self.refusals[peer] = RefusedLink(field, sentence, self._now())
+            if field == "evicted":
+                self.evictions.fetch(peer, self.neighbors.addresses.get(peer, ""))
         self.state_changed.set()
 
     def on_dropped(self, peer: int | None, reason: str) -> None:

@@ -47,7 +47,7 @@ LEAVE_SECONDS: Final = 10.0
 #: A refused connection is remembered for this long. A neighbour that still refuses repeats its refusal within this time.
 REFUSAL_SECONDS: Final = 3.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
-TEMPORARY: Final = ("secret", "duplicate", "revoked", "peer", "data")
+TEMPORARY: Final = ("secret", "duplicate", "revoked", "evicted", "peer", "data")
 
 
 class Joining:

@@ -23,6 +23,7 @@ from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.script_watch import is_cut_off
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.task_steps import TaskSteps
+from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import Digest
 from grapevine.members.records import State
 from grapevine.monitoring.evaluation import Evaluation
@@ -118,6 +119,7 @@ class Peer(BasePeer):
         self.snapshots: Snapshots = Snapshots(config, parts, control, self.runner, self.seconds)
         self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
+        self._fault_watch.keep_checkpoints = self._keep_checkpoints
         self.partitions = PartitionWatch(control, self.runner.host)
         self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
@@ -260,6 +262,9 @@ class Peer(BasePeer):
                 return False
             await self.control.state_changed.next(until - self._loop.time())
         return True
+
+    def _keep_checkpoints(self, anomaly: Anomaly) -> str:
+        return self._checkpoints.keep_before(anomaly.since, is_own_round=self.parts.algorithm.has_rounds)
 
     def _check_samples(self) -> None:
         if self.parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):

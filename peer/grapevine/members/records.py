@@ -152,6 +152,15 @@ class Member(NamedTuple):
     def is_quarantined(self) -> bool:
         return self.anomaly is not None and self.anomaly.is_quarantined
 
+    @property
+    def is_evicted(self) -> bool:
+        return self.version == MAX_VERSION - 1 and self.state is State.DRAINING
+
+    def evicted(self) -> Member:
+        """Return the record that replaces this one after an eviction. Its process can't publish a newer one."""
+        last = MAX_VERSION - 1
+        return self._replace(version=last, revision=last, state=State.DRAINING, anomaly=None, checksums=())
+
     def with_age(self, seconds: float) -> Member:
         """Return a copy with another `age_seconds`. This runs for every record on every link, and is faster than `_replace`."""
         return Member._make((*self[:-1], seconds))

@@ -19,6 +19,7 @@ import torch
 
 from grapevine.assembly.parts import in_effect
 from grapevine.members.absence import Absence
+from grapevine.members.findings import finding_of
 from grapevine.members.links import ROUTES, LinkStatus
 from grapevine.members.records import State
 from grapevine.members.script_status import BOTTLENECKS, STATES, TIME_PARTS, ScriptStatus
@@ -152,6 +153,7 @@ DROPS: Final = (
 REFUSALS: Final = (
     *("run", "num_peers", "fingerprint", "peer", "hello", "protocol", "duplicate", "certificate", "data", "secret"),
     "revoked",
+    "evicted",
     "forwarding",
     "other",
 )
@@ -217,6 +219,13 @@ def _of_sites(read: Callable[[Absence], float]) -> Callable[[MeteredPeer], Value
         return dict.fromkeys(range(peer.config.peers), 0.0) | {each.site: read(each) for each in script.missing}
 
     return values
+
+
+def _fault(peer: MeteredPeer) -> Values:
+    own = peer.coordination.members.own
+    if own.anomaly is None or (finding := finding_of(own)) is None:
+        return {("none", "none"): 0.0}
+    return {(finding.verdict, own.anomaly.reason): 1.0}
 
 
 #: All metrics by section.
@@ -569,6 +578,15 @@ SECTIONS["Neighbours and membership"] = [
         read=_peers,
     ),
     Metric(
+        "grapevine_faulty",
+        "1 while the contributions or the optimizer settings of this peer differ greatly from those of the others, otherwise 0",
+        {
+            "verdict": "none, quarantined, disputed, outvoted",
+            "reason": "none, or what differs, such as gradient, update or learning_rate",
+        },
+        read=_fault,
+    ),
+    Metric(
         "grapevine_closed_words_total",
         "Received messages that a peer has finished a round, by kind. New: can end the current round. Known: repeated. Stale: about an "
         "earlier round. Future: about a round far ahead. Own: about this peer",
@@ -579,8 +597,8 @@ SECTIONS["Neighbours and membership"] = [
         "grapevine_refused_links_total",
         "Refused connections to other peers, by reason",
         {
-            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, duplicate, hello, data, forwarding, "
-            "other, or the name of an option. "
+            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, evicted, duplicate, hello, data, "
+            "forwarding, other, or the name of an option. "
             "Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
             "Peer, certificate: the id is wrong. Duplicate: another process has this id. "
             "Hello, data: the other peer sent invalid data. Forwarding: this peer refused a request to forward a connection"

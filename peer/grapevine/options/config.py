@@ -152,6 +152,9 @@ class Config(BaseModel):
         description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the "
         "peer has computed [alike]",
     )
+    quarantine: bool = Field(
+        True, description="With gossip, leave out a peer whose updates are far larger than those of the others [alike]"
+    )
 
     # training
     task: str = Field(

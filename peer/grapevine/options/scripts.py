@@ -50,7 +50,7 @@ OF_ALL: Final = (
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
     *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step", "max_staleness"),
-    *("outer_lr", "outer_momentum", "head", "clipped_gossip"),
+    *("outer_lr", "outer_momentum", "head", "clipped_gossip", "quarantine"),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))

@@ -129,6 +129,9 @@ class Authority:
             built = built.add_revoked_certificate(entry)
         return built.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
+    def sign(self, message: bytes) -> bytes:
+        return self._key.sign(message, ec.ECDSA(hashes.SHA256()))
+
     def _sign(self, public: ec.EllipticCurvePublicKey, slots: Sequence[int]) -> x509.Certificate:
         names = [*map(peer_name, slots), ANY_MEMBER]
         both_sides = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])

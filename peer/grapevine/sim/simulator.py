@@ -36,6 +36,7 @@ from grapevine.assembly.parts import (
     parameter_server_of,
     steps_locally,
 )
+from grapevine.members.findings import finding_of
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of, time_at_loss
 from grapevine.options.config import TIMING, Config
@@ -450,4 +451,5 @@ class Simulation:
             peer.bytes_sent,
             peer.bytes_received,
             peer.algorithm.samples_of_workers,
+            finding=finding_of(peer.coordination.members.own),
         )

@@ -16,6 +16,7 @@ class ExitCode(enum.IntEnum):
     NONFINITE = 7  # too many chunks in a row had NaN or infinite gradients
     TASK = 8  # the code of the user's task failed
     INCOMPLETE = 9  # a script has ended without the result of the training, or the peers have no common model
+    EVICTED = 10  # the operator removed this peer with `grapevine evict`
     INTERRUPTED = 130  # Ctrl-C ended the command immediately
 
 

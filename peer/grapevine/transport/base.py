@@ -83,10 +83,13 @@ class Transport(ABC):
     Attributes:
         grace_seconds: How long a cancelled atomic exchange still waits for the vote of the neighbour (exchange.py). With a higher value, an
             exchange succeeds less often for only one of the two peers, but cancelling takes longer.
+        authorities: The PEM certificates of the trusted authorities. Empty without TLS.
     """
 
     def __init__(self, identity: Identity, *, timeout: float = 2.0, network: SlowNetwork | None = None) -> None:
         self.identity = identity
+        self.authorities = b""
+        self._banned: set[int] = set()
         self._slow_network = network
         self.grace_seconds = timeout / 2
         self._connect_seconds = timeout
@@ -147,6 +150,17 @@ class Transport(ABC):
                 link.release.offer()
             else:
                 link.release.withdraw()
+
+    def ban(self, peer: int) -> None:
+        """Refuse an evicted peer from now on. Close its link when it has read the pending control messages, or does not answer."""
+
+        async def close(link: Link) -> None:
+            await link.control.is_alive(self._connect_seconds)
+            self._remove_link(link, "it was evicted")
+
+        self._banned.add(peer)
+        if (link := self._links.get(peer)) is not None:
+            self._spawn(close(link), f"evict peer {peer}")
 
     def uses_network(self, peer: int) -> bool:
         """Return whether there is a link to a peer whose vectors cross a real or emulated network, and not only shared memory."""
@@ -363,8 +377,10 @@ class Transport(ABC):
             over.set_result(None)
 
     async def _check_duplicate(self, remote: Identity) -> Refusal | None:
-        """Refuse a process that has recently sent invalid data, or if another process with its id has a link and answers a ping."""
+        """Refuse a process that is evicted or has recently sent invalid data, or if another process with its id answers on a link."""
         peer = remote.peer
+        if peer in self._banned:
+            return Refusal("evicted", f"peer {peer} was evicted from this run")
         fault = self._faults.get(peer)
         if fault is not None and fault.process == remote.process and fault.until > time.monotonic():
             return Refusal("data", f"peer {peer} sent invalid data to peer {self.identity.peer}")
@@ -393,7 +409,7 @@ class Transport(ABC):
         if self._slow_network is not None:
             control = SlowStream(control, self._slow_network, shares_uplink=False)
             frames = SlowStream(frames, self._slow_network, shares_uplink=True)
-        if await self._is_redundant(session):
+        if await self._is_redundant(session) or peer in self._banned:
             return
         if (old := self._links.get(peer)) is not None:
             self._remove_link(old, "replaced by a newer link")
@@ -453,7 +469,7 @@ class Transport(ABC):
                 await asyncio.wait([link.down], timeout=DIRECT_RETRY_SECONDS if link.session.forwarder else None)
                 if not link.down.done():
                     break
-            if (addresses := self._addresses.get(peer)) is None:
+            if (addresses := self._addresses.get(peer)) is None or peer in self._banned:
                 del self._connectors[peer]
                 return
             was_up = await self._connect_once(peer, addresses[attempt % len(addresses)])

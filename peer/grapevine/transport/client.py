@@ -126,6 +126,10 @@ class PeerClient:
     async def invitation(self, timeout: float = REQUEST_SECONDS) -> wire.Invitation:
         return await self._call("Invite", wire.InviteRequest(), wire.Invitation, timeout)
 
+    async def evict(self, order: wire.Eviction, timeout: float = REQUEST_SECONDS) -> str:
+        """Send an eviction order. Return why the peer refuses it, or ""."""
+        return (await self._call("Evict", order, wire.EvictReply, timeout)).refusal
+
     async def claim(self) -> bool:
         """Ask a standalone forwarder whether this process may begin a run."""
         return (await self._call("Claim", wire.ClaimRequest(), wire.ClaimReply, REQUEST_SECONDS)).may_begin

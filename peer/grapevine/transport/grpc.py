@@ -90,6 +90,9 @@ class PeerService(Protocol):
 
     def invitation(self) -> wire.Invitation: ...
 
+    def evict(self, order: wire.Eviction) -> str:
+        """Carry out an eviction. Return why that is refused, or ""."""
+
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         """Return the training state as a packed `Snapshot` [n bytes] that never changes, or None. This may wait for the end of a round.
 
@@ -128,6 +131,7 @@ class GrpcTransport(Transport):
         self._listen = listen
         self._service = service
         self._credentials = credentials
+        self.authorities = credentials.authorities
         self._server: grpc.aio.Server | None = None
         self._tunnel_server: asyncio.Task[tuple[grpc.aio.Server, int]] | None = None
         self._handshakes = Handshakes()
@@ -402,6 +406,7 @@ class GrpcTransport(Transport):
             "Status": unary(self._status, wire.StatusRequest, wire.StatusReply),
             "Introduce": unary(self._introduce, wire.IntroduceRequest, wire.IntroduceReply),
             "Invite": unary(self._invite, wire.InviteRequest, wire.Invitation),
+            "Evict": unary(self._evict, wire.Eviction, wire.EvictReply),
             "Snapshot": grpc.unary_stream_rpc_method_handler(checked(self._snapshot), wire.SnapshotRequest.FromString),
         }
         return grpc.method_handlers_generic_handler(PACKAGE_SERVICE, methods)
@@ -464,6 +469,9 @@ class GrpcTransport(Transport):
 
     async def _invite(self, _request: wire.InviteRequest, _context: Context) -> wire.Invitation:
         return self._service.invitation()
+
+    async def _evict(self, order: wire.Eviction, _context: Context) -> wire.EvictReply:
+        return wire.EvictReply(refusal=self._service.evict(order))
 
     async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
         members = valid_members([request.member], self.identity.max_peers)

@@ -89,7 +89,7 @@ class Refusal:
     Attributes:
         sentence: The explanation for the user.
         field: The setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello,
-            duplicate, data, revoked, or the name of an option.
+            duplicate, data, revoked, evicted, or the name of an option.
     """
 
     field: str

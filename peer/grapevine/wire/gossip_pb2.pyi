@@ -1802,6 +1802,8 @@ class StatusReply(_message.Message):
     FORWARDED_PEERS_FIELD_NUMBER: _builtins.int
     ONLY_FORWARDS_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    EVICTIONS_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
@@ -1898,6 +1900,14 @@ class StatusReply(_message.Message):
         """In a cluster with several groups of forwarders: an open route to each neighbour, by id."""
 
     @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """The faulty and the evicted peers of the whole cluster."""
+
+    @_builtins.property
+    def evictions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Eviction]:
+        """The orders that this peer has accepted."""
+
+    @_builtins.property
     def script(self) -> Global___ScriptStatus:
         """Only if the peer runs a script."""
 
@@ -1946,11 +1956,13 @@ class StatusReply(_message.Message):
         forwarded_peers: _abc.Iterable[_builtins.int] | None = ...,
         only_forwards: _builtins.bool = ...,
         routes: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
+        evictions: _abc.Iterable[Global___Eviction] | None = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "evictions", b"evictions", "findings", b"findings", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015
@@ -1993,3 +2005,81 @@ class SnapshotRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SnapshotRequest: _TypeAlias = SnapshotRequest  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """What is wrong with one peer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    peer: _builtins.int
+    """Id of that peer."""
+    verdict: _builtins.str
+    """"quarantined", "disputed", "outvoted" or "evicted"."""
+    text: _builtins.str
+    """A sentence for the user, with the reason."""
+    def __init__(
+        self,
+        *,
+        peer: _builtins.int = ...,
+        verdict: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "text", b"text", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
+
+@_typing.final
+class Eviction(_message.Message):
+    """The order to remove a peer from a run. Peers forward it on all their links."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    peer: _builtins.int
+    """Id of that peer."""
+    signature: _builtins.bytes
+    """The certificate authority's signature of this id and the name of the run."""
+    def __init__(
+        self,
+        *,
+        peer: _builtins.int = ...,
+        signature: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "signature", b"signature"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
+
+@_typing.final
+class EvictReply(_message.Message):
+    """The answer to an Eviction."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    refusal: _builtins.str
+    """Why the order was not carried out, or empty."""
+    def __init__(
+        self,
+        *,
+        refusal: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EvictReply: _TypeAlias = EvictReply  # noqa: Y015

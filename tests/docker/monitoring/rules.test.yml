@@ -528,3 +528,26 @@ tests:
       - eval_time: 130s
         alertname: GrapevineSiteMissing
         exp_alerts: []
+
+  - name: a faulty peer is named until it is cleared
+    interval: 5s
+    input_series:
+      - series: grapevine_faulty{run="a",peer="1",verdict="none",reason="none"}
+        values: 0x4 stale _x4 0x4
+      - series: grapevine_faulty{run="a",peer="1",verdict="quarantined",reason="gradient"}
+        values: _x5 1x4 stale
+    alert_rule_test:
+      - eval_time: 20s
+        alertname: GrapevineFaultyPeer
+        exp_alerts: []
+      - eval_time: 30s
+        alertname: GrapevineFaultyPeer
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "1", verdict: quarantined, reason: gradient}
+            exp_annotations:
+              summary: Peer 1 of run a is quarantined
+              description: 'It differs from the other peers (reason: gradient). Check its data and its options.'
+              runbook: docs/guides/monitoring.md#grapevinefaultypeer
+      - eval_time: 60s
+        alertname: GrapevineFaultyPeer
+        exp_alerts: []

@@ -139,9 +139,10 @@ def test_only_a_slow_peer_is_rounds_behind(options: str, condition: str, tmp_pat
         prometheus.wait_until(f"({condition.format(behind)}) and on () {scrapes_differ}", bool)
 
 
-#: The labels of alerts that do not concern a single peer.
+#: The labels of alerts that do not have exactly `run` and `peer`.
 OTHER_LABELS = {
     "GrapevineConsensusDistanceGrows": {"run"},
+    "GrapevineFaultyPeer": {"run", "peer", "verdict", "reason"},
     "GrapevinePeerMissing": {"run"},
     "GrapevineRunLost": {"run"},
     "GrapevineRunSplit": {"run"},

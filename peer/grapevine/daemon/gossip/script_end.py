@@ -102,6 +102,7 @@ class ScriptEnd:
             await asyncio.sleep(CHECK_SECONDS)
             others, number = other_loops(self._control), self._own.mean + 1
             loops = [self._own, *others.values()]
+            self._ending.num_evicted = len(self._control.evictions.orders)
             is_due = self._ending.is_due(number, loops, self._runner.totals.typical_round_seconds, self._events.time())
             round = max((each.round for each in loops if each.num_ended >= number), default=0)
             if max(each.mean for each in loops) >= number:

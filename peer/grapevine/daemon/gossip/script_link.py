@@ -171,7 +171,8 @@ class ScriptLink:
         """Wait while this site is too far ahead of another one."""
         control, loop, logged = self._host.control, self._num_left + 1, None
         while self._is_site and not (self.is_skipping or self._is_stopped() or unless()):
-            if self._lockstep.may_go_on(loop, self.progress.rounds, others := other_loops(control), time.monotonic()):
+            others, num_evicted = other_loops(control), len(control.evictions.orders)
+            if self._lockstep.may_go_on(loop, self.progress.rounds, others, time.monotonic(), num_evicted):
                 break
             if (slowest := min((each.steps for each in others.values()), default=logged)) != logged:
                 log.debug(

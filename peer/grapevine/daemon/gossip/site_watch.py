@@ -61,4 +61,5 @@ class SiteWatch:
         return tuple(
             each._replace(host=record.machine.partition(".")[0]) if (record := record_of(each.site)) else each
             for each in self._missing.absences
+            if each.site not in self._control.evictions.orders
         )

@@ -118,10 +118,10 @@ class Workplaces:
         """Return whether other peers in this folder have finished the training, and wait for this one to write the results."""
         return self._shared is not None and self._shared.is_awaited()
 
-    def take_over(self, number: int) -> bool:
-        """Publish a surviving worker's files if its run ended with a site missing. Return whether they were published."""
+    def take_over(self, number: int, *, is_evicted: bool = False) -> bool:
+        """Publish a surviving worker's files if its run ended with a site missing, or the first one `is_evicted`. Return success."""
         copy = self.copies[number]
-        if copy is None or not (reached := ReachedStep.load(copy.folder)).missing_sites:
+        if copy is None or not ((reached := ReachedStep.load(copy.folder)).missing_sites or is_evicted):
             return False
         try:
             copy.publish(reached.unsaved, has_ended=True)
@@ -129,7 +129,8 @@ class Workplaces:
             print_notice(f"can't write the results: {error}")
             return False
         print_notice(f"the results come from process {number}")
-        emit(RunIncomplete(reached.missing_sites))
+        if reached.missing_sites:
+            emit(RunIncomplete(reached.missing_sites))
         return True
 
     def close(self) -> None:

@@ -202,8 +202,10 @@ def _write_results(request: ClusterRequest, places: Workplaces, code: int, other
     """Make sure that the folder has the results, given the exit codes of the first and the other workers. Return the new exit code."""
     if not places.finish(has_succeeded=not code):
         code = code or 1
-    if _has_crashed(code) and request.seed is not None and 0 in others and places.take_over(1 + others.index(0)):
-        return ExitCode.INCOMPLETE
+    if _has_crashed(code) and request.seed is not None and 0 in others:
+        number = 1 + others.index(0)
+        if (copy := places.copies[number]) and places.take_over(number, is_evicted=code == ExitCode.EVICTED):
+            return ExitCode.INCOMPLETE if ReachedStep.load(copy.folder).missing_sites else ExitCode.OK
     return code
 
 
@@ -252,12 +254,15 @@ def _after_first(
 
     def announce_survivors() -> None:
         if not all(each.done() for each in ended):
-            print_notice("process 0 failed; the other sites finish the training without it (Ctrl-C stops them)")
+            what = "was evicted" if code == ExitCode.EVICTED else "failed"
+            print_notice(f"process 0 {what}; the other sites finish the training without it (Ctrl-C stops them)")
 
     with suppress(OSError):
         Path(files, INPUT_ENDED).touch()
     events, code = asyncio.get_running_loop(), ended[0].result()
-    is_site_lost = _has_crashed(code) and request.has_own_data and ReachedStep.load(files).steps
+    is_site_lost = code == ExitCode.EVICTED or (
+        _has_crashed(code) and request.has_own_data and ReachedStep.load(files).steps
+    )
     if is_site_lost and request.seed is not None and not stopped.is_set():
         # No other host can write the model, so an additional worker must. If the script has a bug, they all fail soon.
         events.call_later(SAME_ERROR_SECONDS, announce_survivors)
@@ -429,7 +434,7 @@ class Worker:
 
     @property
     def has_failed(self) -> bool:
-        return self._process.returncode not in (None, 0, *INTERRUPTED) and not self._was_stopped
+        return self._process.returncode not in (None, 0, ExitCode.EVICTED, *INTERRUPTED) and not self._was_stopped
 
     def _is_repeated(self) -> bool:
         """Return whether the first worker has failed too. It has already shown the error then."""

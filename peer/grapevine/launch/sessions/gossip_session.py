@@ -39,6 +39,7 @@ from grapevine.options.config import validated
 from grapevine.options.request import ClusterRequest
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
+from grapevine.wire.gossip_pb2 import Eviction
 
 #: A loop waits at most this many seconds for the earlier loops of this host. So each gets the same slot and checkpoints in each run.
 ORDER_SECONDS: Final = 30.0
@@ -62,6 +63,7 @@ class _Loop:
     slot: Slot | None = None
     expected: int = 0
     steps: int = 0
+    evictions: tuple[Eviction, ...] = ()
 
 
 class GossipSession(Session):
@@ -173,7 +175,7 @@ class GossipSession(Session):
                 buffers = {each.member.loop.private for each in host.control.coordination.members.held.values()}
                 script.send(self._join(number, slot, host)._replace(has_other_buffers=len(buffers) > 1))
 
-            host.on_start.append(joined)
+            host.on_start += [*(partial(host.control.evictions.accept, each) for each in loop.evictions), joined]
             host.before_leaving = partial(self._wait_for_other_loops, number)
             host.answer, host.joining.expected = partial(self._answer, host), loop.expected
             if loop.phase == 1:
@@ -190,7 +192,7 @@ class GossipSession(Session):
                 explaining.cancel()
                 self._is_complete |= host.is_complete and not (number or host.left.goes_on)
         loop.slot, loop.expected = _next_slot(slot, host), host.phase_end.num_next
-        loop.steps = host.final_steps
+        loop.steps, loop.evictions = host.final_steps, (*host.control.evictions.orders.values(),)
         return host.left if host.is_complete else Fatal(ExitCode.LOST, host.stop_reason)
 
     async def _answer(self, host: GossipPeer, question: bytes) -> Tensor | None:

@@ -163,7 +163,9 @@ class Session:
         if not isinstance(error, Fatal | ConfigError):
             log.error("a training loop lost the connection to its cluster", exc_info=error)
         code = error.code if isinstance(error, Fatal) else ExitCode.CONFIG
-        return DaemonFailed(str(error), int(code), is_refusal=isinstance(error, PlugInFailed))
+        return DaemonFailed(
+            str(error), int(code), is_refusal=isinstance(error, PlugInFailed) or code is ExitCode.EVICTED
+        )
 
     async def _run(self, number: int, slot: Slot, host: BasePeer) -> None:
         """Run the peer of a loop until it stops. Raises Fatal, also if it has stopped before `_join`."""

@@ -40,7 +40,13 @@ STABLE_SECONDS: Final = 60.0
 #: How long the launcher tries to connect if all hosts are lost.
 LOST_SECONDS: Final = 600.0
 #: Exit codes that prevent a restart, because it would fail again or override the user's signal.
-FINAL_CODES: Final = (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE, *(128 + sign for sign in FOR_SCRIPT))
+FINAL_CODES: Final = (
+    ExitCode.CONFIG,
+    ExitCode.REFUSED,
+    ExitCode.INCOMPLETE,
+    ExitCode.EVICTED,
+    *(128 + sign for sign in FOR_SCRIPT),
+)
 MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
 
 

@@ -157,11 +157,12 @@ class Launcher:
 
     def check(self) -> None:
         """Raise Fatal if a peer failed, or if the algorithm can't continue without a peer that died."""
-        fatal = [f for child in self.children if (f := child.fatal) is not None and f.code is not ExitCode.LOST]
+        remaining = [each for each in self.children if each.fatal is None or each.fatal.code is not ExitCode.EVICTED]
+        fatal = [f for child in remaining if (f := child.fatal) is not None and f.code is not ExitCode.LOST]
         if fatal:
             raise min(fatal, key=lambda f: f.code is ExitCode.ABSENT)
         server = parameter_server_of(self.config)
-        for child in self.children:
+        for child in remaining:
             training = child.ready_at is not None  # then the others begin too, even if they have not reported it yet
             if child.died and (
                 child.peer == server or not training or sum(not other.died for other in self.children) < 2

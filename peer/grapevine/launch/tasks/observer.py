@@ -13,6 +13,7 @@ from torch import Tensor
 
 from grapevine.launch.tasks.results import loss_of
 from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of
+from grapevine.monitoring.terminal.table import findings_in
 from grapevine.system.event_loop import Background, IsCancelled
 from grapevine.training.evaluate import Evaluator
 from grapevine.transport.client import PeerClient, PeerUnreachable
@@ -30,7 +31,7 @@ class Observer:
         clients: The connections to all peers, in the order of their ids.
         models: [n, d] The newest complete model of each peer, in the same order; the row of a peer that never answered has no meaning.
         ready_at: The (monotonic) time at which training began.
-        answered: The peers that sent their model in the last `fetch`. Only these are averaged.
+        answered: The healthy peers that sent their model in the last `fetch`. Only these are averaged.
         statuses: The newest status of each peer.
         shares_batches: Whether training is synchronous. Then only the peer with the most steps is in `answered`, because others may lag.
     """
@@ -75,6 +76,8 @@ class Observer:
         unexpected = [failure for failure in failures if not isinstance(failure, PeerUnreachable)]
         if unexpected or not rounds:
             raise (unexpected or failures)[0]
+        faulty = {each.peer for each in findings_in(self.statuses) if each.verdict in ("quarantined", "evicted")}
+        rounds = {i: round for i, round in rounds.items() if i not in faulty or i == self.parameter_server} or rounds
         self._reached = list(rounds)
         if self.shares_batches:
             newest = max(rounds, key=lambda i: (rounds[i], -i))

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
+    from grapevine.members.findings import Finding
     from grapevine.monitoring.report.totals import Totals
     from grapevine.training.accumulator import Samples
 
@@ -56,6 +57,7 @@ class Measured:
     bytes_received: int
     samples_of_workers: Mapping[int, int]
     gain: float = 0.0
+    finding: Finding | None = None
 
     @property
     def exchanging(self) -> float:
@@ -107,6 +109,10 @@ class PeerSummary:
     pid: int = figure("Process id", lambda of: os.getpid(), status="pid")
     cpu_seconds: float = figure("CPU time of the process", lambda of: time.process_time())
     stop_reason: str = figure("Why it stopped", lambda of: of.stop_reason)
+    fault: str = figure(
+        "Why it was quarantined or disputed at the end; empty for a healthy peer",
+        lambda of: of.finding.text if of.finding else "",
+    )
     seconds: float = figure(
         "Duration of the training so far, in seconds",
         lambda of: of.seconds,

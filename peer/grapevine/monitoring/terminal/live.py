@@ -18,7 +18,15 @@ from rich.text import Text
 
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter
-from grapevine.monitoring.terminal.table import Row, Screen, by_reason, format_bytes, on_topology, update_rows
+from grapevine.monitoring.terminal.table import (
+    Row,
+    Screen,
+    by_reason,
+    findings_in,
+    format_bytes,
+    on_topology,
+    update_rows,
+)
 from grapevine.options.config import Config
 from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.wire.gossip_pb2 import StatusReply
@@ -160,6 +168,8 @@ class LiveView(ProgressView):
             header.append(f"\n{len(statuses)} peers: speedup {gain:.1f} over the fastest single machine")
         if reason := reason_of(statuses):
             header.append(f"\n{reason}", style="dim")
+        for finding in findings_in(statuses):
+            header.append(f"\n{finding.text}", style="red")
         self._live.update(Screen(header, self._rows.values()))
 
 
@@ -239,9 +249,11 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
     table.add_row(
         "wall time", f"{report['wall_seconds']:.1f} s", f"after {report['start_seconds']:.1f} s to start{ended}"
     )
-    for row in (*_lost(report), *_work(report), *_models(report), *_costs(report)):
+    faults = [*_faults(report)]
+    for row in (*_lost(report), *faults, *_work(report), *_models(report), *_costs(report)):
         table.add_row(*row)
-    style = "red" if error is not None else "green" if target is None or seconds is not None else "yellow"
+    is_clean = not faults and (target is None or seconds is not None)
+    style = "red" if error is not None else "green" if is_clean else "yellow"
     shown = Group(table, Text(f"\n {gain}", style="bold")) if (gain := gain_text(report)) else table
     return Panel.fit(shown, title="grapevine", title_align="left", border_style=style)
 
@@ -258,6 +270,12 @@ def _lost(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if lost:
         number = Text(f"{len(lost)} of {report['config']['peers']}", style="red")
         yield "peers lost", number, Text("\n".join([*lost[:MAX_LOST], *others]))
+
+
+def _faults(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    if faults := [row["fault"] for row in report["peers"] if row.get("fault")]:
+        number = Text(f"{len(faults)} of {report['config']['peers']}", style="red")
+        yield "faulty peers", number, Text("\n".join(faults[:MAX_LOST]))
 
 
 def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:

@@ -17,6 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
+from grapevine.members.findings import MAX_FINDING, Finding
 from grapevine.members.script_status import (
     MAX_TEXT,
     PROBLEMS,
@@ -271,6 +272,8 @@ def _time(row: Row, width: int, *, plain: bool) -> Text:
     """Return the bar of a peer's activities. If the peer does not train, return its state or problem."""
     if not row.answers or row.status is None:
         return Text(row.problem, style="red not dim")
+    if any(each.peer == row.peer and each.verdict == "quarantined" for each in row.status.findings):
+        return Text("quarantined", style="red")
     if (script := row.script) is not None and script.state != "training":
         return Text(script_state(script), style="red" if script.state in PROBLEMS else "yellow")
     if not row.trains:
@@ -323,6 +326,12 @@ def shares_batches(status: StatusReply) -> bool:
 def script_of_run(statuses: Iterable[StatusReply]) -> ScriptStatus | None:
     """Return the script status that represents the run's speedup and progress, or None for a task."""
     return representative((each.seconds, script) for each in statuses if (script := decode_script(each)) is not None)
+
+
+def findings_in(statuses: Iterable[StatusReply | None]) -> list[Finding]:
+    """Return one finding for each peer that these statuses report as faulty or evicted."""
+    found = {each.peer: each for status in statuses if status is not None for each in status.findings}
+    return [Finding(peer, found[peer].verdict, printable(found[peer].text, MAX_FINDING)) for peer in sorted(found)]
 
 
 def script_state(script: ScriptStatus) -> str:

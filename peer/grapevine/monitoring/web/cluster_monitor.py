@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from grapevine.assembly.parts import in_effect
 from grapevine.members.digest import NUMBERS, Digest, publish_every
+from grapevine.members.findings import finding_of
 from grapevine.members.links import LinkStatus, Pair, by_pair
 from grapevine.members.records import Held, NewRecord
 from grapevine.members.script_status import ScriptStatus, recomputed_samples, representative
@@ -195,13 +196,13 @@ class ClusterMonitor:
         self._dropped.update(report.lost.items())
 
     def left(self, other: int) -> None:
-        self._note("left", other, f"peer {other} left")
+        self.note("left", other, f"peer {other} left")
 
     def restarted(self, other: int) -> None:
-        self._note("back", other, f"peer {other} rejoined after a restart")
+        self.note("back", other, f"peer {other} rejoined after a restart")
 
     def refused(self, sentence: str) -> None:
-        self._note("refused", None, f"refused: {sentence}")
+        self.note("refused", None, f"refused: {sentence}")
 
     def changed(self, changes: Sequence[NewRecord]) -> None:
         """Add the changes in other peers' records to the event log, and answer new requests for statistics."""
@@ -303,7 +304,7 @@ class ClusterMonitor:
                 self._event_log.add("edge", other, text, at, times)
         self._dropped.clear()
 
-    def _note(self, kind: str, other: int | None, text: str) -> None:
+    def note(self, kind: str, other: int | None, text: str) -> None:
         self._event_log.add(kind, other, text, time.time())
 
 
@@ -346,6 +347,7 @@ def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]
         "at": round(time.time(), 3),
         "end": None if end is None else end._asdict(),
         "peers": [_row(monitor, held[i], now, parts.get(i)) if i in held else _unknown_row(monitor, i) for i in shown],
+        "findings": [each._asdict() for i in sorted(held) if (each := finding_of(held[i].member))],
         "edges": edges,
         "routes": [{"peers": edge, **_route(routes[edge])} for edge in edges if edge in routes],
         "links": [_link(link) for link in monitor.links()],

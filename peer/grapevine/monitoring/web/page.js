@@ -53,7 +53,11 @@ const isOld = (row) => row.age === null || !current.end && ageOf(row) > about.ol
 const isLost = (row) => row.membership === "suspect" || isOld(row) && current.peers.some((other) => !isOld(other) && other.broken_links.includes(row.peer));
 const hasLeft = (row) => row.membership === "left";
 const rowsWithData = () => current.peers.filter((row) => row.age !== null);
+const verdictOf = (row) => current.findings.find(({ peer }) => peer === row.peer)?.verdict;
+const faults = () => current.findings.filter(({ verdict }) => verdict !== "evicted");
+const isFaulty = (row) => faults().some(({ peer }) => peer === row.peer);
 function stateOf(row) {
+  if (verdictOf(row) && (hasLeft(row) || !isLost(row))) return verdictOf(row);
   if (current.end && !isLost(row)) return "";
   if (hasLeft(row)) return "left";
   if (row.membership === "absent") return "not joined yet";
@@ -177,10 +181,11 @@ function linkWarnings() {
 }
 function drawWarnings() {
   const script = current.peers.find((row) => row.peer === about.peer)?.script || current.script;
-  const missing = (script?.missing || []).map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
-  const texts = [...missing, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)];
+  const problems = [...current.findings, ...script?.missing || []].map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
+  const texts = [...problems, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)];
   const box = $("warnings");
   box.hidden = !texts.length;
+  document.body.classList.toggle("has-faults", faults().length > 0);
   if (box.children.length !== texts.length) box.replaceChildren(...texts.map(() => element("p")));
   texts.forEach((text, i) => setText(box.children[i], text));
 }
@@ -242,7 +247,7 @@ function drawTopology() {
 }
 function drawPeer(row) {
   const node = $(`node-${row.peer}`), known = row.age !== null;
-  const kind = ["peer", row.peer === about.peer && "self", isLost(row) && "lost", hasLeft(row) && !current.end && "left", isOld(row) && !isLost(row) && "old"];
+  const kind = ["peer", row.peer === about.peer && "self", isFaulty(row) && "faulty", isLost(row) && "lost", hasLeft(row) && !current.end && "left", isOld(row) && !isLost(row) && "old"];
   set(node, { class: kind.filter(Boolean).join(" ") });
   set(node.querySelector(".done"), { "stroke-dasharray": `${known ? ringOf(row) : 0} 1` });
   setText(node.firstChild, known
@@ -395,7 +400,7 @@ function drawPeers() {
     set(line, { class: isOld(row) || isLost(row) || hasLeft(row) && !current.end ? "old" : null });
     const tag = cells[0].lastChild;
     setText(tag, [stateOf(row), isAlone(row) && !row.script && "trains alone", row.peer === about.peer && "serves this page"].filter(Boolean).join(", "));
-    set(tag, { class: isAlone(row) || isLost(row) && !hasLeft(row) ? "bad" : null });
+    set(tag, { class: isFaulty(row) || isAlone(row) || isLost(row) && !hasLeft(row) ? "bad" : null });
     const bar = cells[1].firstChild, wait = waitOf(row), shares = sharesOf(row, wait);
     PARTS.forEach((part, p) => { bar.children[p].style.width = `${100 * shares[p]}%`; });
     set(bar, { "aria-label": known ? PARTS.map((part, p) => `${part} ${percent(shares[p])}`).slice(0, row.script ? 1 : undefined).join(", ") : "unknown" });

@@ -200,7 +200,9 @@ def mix_models(algorithm: GossipAlgorithm, plan: RoundPlan, answer: Inbox | MixR
     return _mix(algorithm, plan, inbox, done, {j: pair.sent for j, pair in pairs if pair.staleness})
 
 
-def _mix(algorithm: GossipAlgorithm, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor]) -> Update:
+def _mix(
+    algorithm: GossipAlgorithm, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor]
+) -> Update:
     if algorithm._clipping is not None:
         plan = algorithm._clipping.clip(plan, inbox.vectors, late)
     return algorithm.mixing.mix_(plan, inbox, done, late)

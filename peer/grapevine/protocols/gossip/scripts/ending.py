@@ -24,10 +24,11 @@ class Ending:
 
     Attributes:
         num_lost: How many peers have participated in the current training loop, and are missing now.
+        num_evicted: How many peers the operator has removed. They are not missing.
     """
 
     def __init__(self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0) -> None:
-        self.num_lost = 0
+        self.num_lost = self.num_evicted = 0
         self._timeout, self._waits_for_all, self._return_seconds = timeout, waits_for_all, return_seconds
         self._number, self._most, self._lost_at = 0, 0, -math.inf
         self._half_at = math.inf
@@ -47,7 +48,7 @@ class Ending:
         # The model of a loop that skips steps does not improve, so early stopping can end it. That must not end the others.
         num_complete = sum(each.num_ended >= number and not each.is_skipping for each in loops)
         self._half_at = min(self._half_at, now) if 2 * num_complete >= len(loops) else math.inf
-        self._count(number, len(loops), now)
+        self._count(number, len(loops) + self.num_evicted, now)
         if self.num_lost and now < self._lost_at + self._return_seconds:
             return False
         if num_ended == len(loops) or now >= self._steps_at + self._timeout:

@@ -36,10 +36,10 @@ class Lockstep:
         self._seen: dict[int, tuple[int, float]] = {}  # the steps of each awaited site, and since when
         self._most, self._cut_off_at = 0, math.inf
 
-    def may_go_on(self, loop: int, rounds: int, others: Loops, now: float) -> bool:
+    def may_go_on(self, loop: int, rounds: int, others: Loops, now: float, num_evicted: int = 0) -> bool:
         """Return whether a site that has made this many rounds may begin the next one."""
         behind = {j: each for j, each in others.items() if each.num_ended < loop and each.rounds + LEAD <= rounds}
-        return not (self._is_cut_off(1 + len(others), now) or self._awaits(behind, now))
+        return not (self._is_cut_off(1 + len(others) + num_evicted, now) or self._awaits(behind, now))
 
     def plan(self, own: LoopProgress, others: Loops, now: float) -> SitePlan | None:
         """Return this site's `SitePlan`, or None while waiting for other sites to report their lengths.

@@ -1,0 +1,93 @@
+"""Carries out `grapevine evict`: spreads the signed order over all links, and keeps the evicted peer out for the rest of the run.
+
+Each peer verifies the order, closes its link to the evicted peer, and replaces that peer's record by one in which it has left. So the
+eviction also works if that peer hangs or ignores it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from grapevine.checkpoints.phases import first_run
+from grapevine.members.records import Member, Members
+from grapevine.security.eviction import is_signed_eviction
+from grapevine.transport.base import Transport
+from grapevine.transport.client import PeerUnreachable
+from grapevine.wire.gossip_pb2 import Eviction
+
+PREFIX: Final = b"\xffevict"
+
+
+class Evictions:
+    """The eviction orders that one peer has accepted.
+
+    Args:
+        store: Handles membership records, given their sender.
+
+    Attributes:
+        orders: The order for each evicted peer.
+        on_own: Called when this peer itself is evicted.
+    """
+
+    def __init__(self, transport: Transport, members: Members, store: Callable[[int, Sequence[Member]], None]) -> None:
+        self.orders: dict[int, Eviction] = {}
+        self.on_own: Callable[[], None] = lambda: None
+        self._transport, self._members, self._store = transport, members, store
+        self._fetching: asyncio.Task[None] | None = None
+
+    def accept(self, order: Eviction) -> bool:
+        """Carry out an order and forward it. Return False if it is invalid."""
+        transport, peer = self._transport, order.peer
+        if peer in self.orders:
+            return True
+        run, is_known = first_run(transport.identity.run), peer < transport.identity.max_peers
+        if not (
+            is_known and transport.authorities and is_signed_eviction(transport.authorities, run, peer, order.signature)
+        ):
+            return False
+        self.orders[peer] = Eviction(peer=peer, signature=order.signature)
+        for neighbor in transport.linked():
+            self.link_up(neighbor)
+        if peer == self._members.slot:
+            self.on_own()
+        else:
+            transport.ban(peer)
+            self._store(peer, [(self._members.get(peer) or Member(peer)).evicted()])
+        return True
+
+    def admits(self, member: Member) -> bool:
+        """Return whether a received record agrees with the orders."""
+        return member.is_evicted == (member.slot in self.orders)
+
+    def link_up(self, peer: int) -> None:
+        for order in self.orders.values():
+            self._transport.send(peer, PREFIX + order.SerializeToString())
+
+    def receive(self, data: bytes) -> str:
+        """Handle a message with PREFIX. Return why it is malformed, or "". An unknown signature is ignored, as secrets can change."""
+        try:
+            self.accept(Eviction.FromString(data.removeprefix(PREFIX)))
+        except DecodeError:
+            return "it sent an invalid eviction"
+        return ""
+
+    def fetch(self, peer: int, address: str) -> None:
+        """Get the orders of a peer that refuses this one as evicted. The refusal alone proves nothing."""
+
+        async def ask() -> None:
+            with suppress(PeerUnreachable):
+                async with self._transport.donor(address, peer) as donor:
+                    for order in (await donor.status()).evictions:
+                        self.accept(order)
+
+        if peer not in self.orders and address and (self._fetching is None or self._fetching.done()):
+            self._fetching = asyncio.create_task(ask())
+
+    def close(self) -> None:
+        if self._fetching is not None:
+            self._fetching.cancel()

@@ -1,0 +1,74 @@
+"""Reports when a peer of the cluster becomes faulty, recovers or is evicted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import ClassVar, Final
+
+from grapevine.members.anomaly import Anomaly
+from grapevine.members.findings import Finding, findings
+from grapevine.members.records import Members
+from grapevine.system.logs import event
+from grapevine.system.own_process import print_warning
+
+log = logging.getLogger("grapevine.peer")
+
+CHECK_SECONDS: Final = 0.5
+
+
+class FaultWatch:
+    """Logs the changes of the findings in one peer's membership records.
+
+    Args:
+        prints: Whether to also print them, because scripts hide the log.
+        note: Adds an event to the web page, given its kind, its peer and its text.
+
+    Attributes:
+        keep_checkpoints: Protects the checkpoints from before an anomaly, and returns a sentence about them or "".
+    """
+
+    #: The peers of one process share a terminal. The first one prints the changes, and the last one to leave prints the summary.
+    _printing: ClassVar[list[FaultWatch]] = []
+
+    def __init__(self, members: Members, note: Callable[[str, int, str], None], *, prints: bool) -> None:
+        self.keep_checkpoints: Callable[[Anomaly], str] = lambda anomaly: ""
+        self._members, self._note, self._prints = members, note, prints
+        self._current: dict[int, Finding] = {}
+
+    async def run(self) -> None:
+        """Report changes until the task is cancelled, and then the remaining findings."""
+        if self._prints:
+            self._printing.append(self)
+        try:
+            while True:
+                await asyncio.sleep(CHECK_SECONDS)
+                self.check()
+        finally:
+            self.check()
+            if self._prints:
+                self._printing.remove(self)
+                for each in () if self._printing else self._current.values():
+                    print_warning(f"at the end of the training, {each.text}")
+
+    def check(self) -> None:
+        before, self._current = self._current, {each.peer: each for each in findings(self._members)}
+        for peer in sorted(before.keys() - self._current.keys()):
+            self._report(Finding(peer, "cleared", f"peer {peer} is no longer {before[peer].verdict}"))
+        for peer, finding in self._current.items():
+            if peer not in before or before[peer].verdict != finding.verdict:
+                self._report(finding)
+
+    def _report(self, finding: Finding) -> None:
+        peer, verdict, text = finding
+        self._note(verdict, peer, text)
+        own, anomaly = self._members.own, self._members.held[peer].member.anomaly
+        if anomaly is not None and not anomaly.is_outvoted:
+            target = f"{own.address} {peer if anomaly.is_quarantined else 'PEER'}"
+            advice = f"Check the data and the options, or remove the faulty peer with `grapevine evict {target}`"
+            text = ". ".join(filter(None, (text, advice, self.keep_checkpoints(anomaly))))
+        fields = event("fault", member=peer, verdict=verdict, reason=anomaly.reason if anomaly else "")
+        log.warning("peer %d: %s", own.slot, text, extra=fields)
+        if self._printing[:1] == [self]:
+            print_warning(text)

@@ -1,0 +1,52 @@
+"""What the operator sees of a faulty peer, and which checkpoints are kept."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rich.console import Console
+
+from grapevine.checkpoints.checkpoints import KEPT, CheckpointFolder, files_of
+from grapevine.checkpoints.snapshot import read
+from grapevine.cli.status import tables
+from grapevine.members.anomaly import Anomaly
+from grapevine.monitoring.metrics import _fault
+from tests.daemon.rig import Rig, config
+
+
+async def test_a_verdict_is_reported_once_and_cleared() -> None:
+    peer = Rig(config(peers=1)).build().peers[0]
+    text = "peer 0 is quarantined since round 7: its updates are 120 times as large"
+    peer.control.coordination.publish_anomaly(Anomaly(0, "update", 120.0, 7), 0.0)
+    console = Console(width=300)
+    with console.capture() as shown:
+        console.print(*tables(peer.status()))
+    assert text in shown.get()
+    assert text in peer.summary().fault
+    assert peer.metrics.source is not None
+    assert _fault(peer.metrics.source) == {("quarantined", "update"): 1.0}
+    peer._fault_watch.check()
+    peer._fault_watch.check()
+    peer.control.coordination.publish_anomaly(None, 1.0)
+    peer._fault_watch.check()
+    assert [(each.kind, each.times) for each in peer.monitor.events] == [("quarantined", 1), ("cleared", 1)]
+    await peer.close()
+
+
+async def test_a_run_resumes_from_the_checkpoints_before_a_fault(tmp_path: Path) -> None:
+    async def train(rounds: int, **options: object) -> str:
+        rig = Rig(config(peers=1, max_rounds=rounds, checkpoint=tmp_path, **options))
+        await rig.run()
+        return rig.peers[0].resumed
+
+    for rounds in (1, 2, 3):
+        await train(rounds)
+    folder = CheckpointFolder(tmp_path, 0)
+    assert folder.keep_before(0) is None
+    kept, *_ = map(folder.keep_before, (2, 3, 4))
+    folder.close()
+    assert sorted(path.name for path in tmp_path.glob("before-*")) == ["before-round-2", "before-round-4"]
+    for rounds in range(4, 4 + KEPT):
+        await train(rounds)
+    assert read(files_of(tmp_path, 0)[0]).round == 4
+    assert (await train(3, resume=str(kept))).startswith("round 2,")
