@@ -36,6 +36,7 @@ NAVIGATION = {
         "own-task",
         "several-machines",
         "networks",
+        "faulty-peers",
         "docker",
         "monitoring",
         "comparing",

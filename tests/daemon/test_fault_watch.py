@@ -15,7 +15,7 @@ from tests.daemon.rig import Rig, config
 
 
 async def test_a_verdict_is_reported_once_and_cleared() -> None:
-    peer = Rig(config(peers=1)).build().peers[0]
+    peer = Rig(config(peers=2)).build().peers[0]
     text = "peer 0 is quarantined since round 7: its updates are 120 times as large"
     peer.control.coordination.publish_anomaly(Anomaly(0, "update", 120.0, 7), 0.0)
     console = Console(width=300)
@@ -35,7 +35,7 @@ async def test_a_verdict_is_reported_once_and_cleared() -> None:
 
 async def test_a_run_resumes_from_the_checkpoints_before_a_fault(tmp_path: Path) -> None:
     async def train(rounds: int, **options: object) -> str:
-        rig = Rig(config(peers=1, max_rounds=rounds, checkpoint=tmp_path, **options))
+        rig = Rig(config(peers=2, closing="barrier", max_rounds=rounds, checkpoint=tmp_path, **options))
         await rig.run()
         return rig.peers[0].resumed
 
@@ -45,7 +45,7 @@ async def test_a_run_resumes_from_the_checkpoints_before_a_fault(tmp_path: Path)
     assert folder.keep_before(0) is None
     kept, *_ = map(folder.keep_before, (2, 3, 4))
     folder.close()
-    assert sorted(path.name for path in tmp_path.glob("before-*")) == ["before-round-2", "before-round-4"]
+    assert [len(files_of(tmp_path / f"before-round-{round}", 0)) for round in (2, 3, 4)] == [2, 0, 3]
     for rounds in range(4, 4 + KEPT):
         await train(rounds)
     assert read(files_of(tmp_path, 0)[0]).round == 4

@@ -318,6 +318,13 @@ def _failures() -> Section:
                 {"0": ("no alert", GREEN), "1": ("alert", RED)},
                 width=THIRD,
             ),
+            state_timeline(
+                "Faulty peers",
+                "Peers that are quarantined, disputed or outvoted. The web page of any peer shows the reason.",
+                Query(f"max by (peer) (grapevine_faulty{{{SELECTOR}}})", "peer {{peer}}"),
+                {"0": ("healthy", GREEN), "1": ("faulty", RED)},
+                width=3 * THIRD,
+            ),
         ],
     )
 

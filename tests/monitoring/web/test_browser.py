@@ -16,6 +16,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from grapevine.members.absence import Absence
+from grapevine.members.anomaly import Anomaly
 from grapevine.members.links import LinkStatus
 from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
@@ -317,4 +318,19 @@ def test_the_graph_shows_the_exchange_rate_and_the_staleness_of_each_edge(browse
         )
         expect(page.locator("#edge-labels text")).to_have_text(["20 ms", "2.5/s", "40 ms", "3/min", "49 rounds late"])
         expect(page.locator("#warnings")).to_be_hidden()
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_page_names_a_quarantined_peer(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0
+    receive_records(monitor, member(1, version=11)._replace(anomaly=Anomaly(1, "update", 120.0, 7)))
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#warnings")).to_contain_text("Peer 1 is quarantined since round 7", timeout=TIMEOUT_MS)
+        expect(page.locator("#peer-1 .bad")).to_have_text("quarantined")
+        expect(page.locator(".has-faults #node-1.faulty")).to_have_count(1)
+        page.screenshot(path="/tmp/op.png", full_page=True)
         page.close()

@@ -26,7 +26,8 @@ def test_the_other_sites_succeed_without_an_evicted_one(machine: Start, tmp_path
     sites[0].wait_for("waiting until 3")
     sites += [start_certified(machine, tmp_path, site, options) for site in (1, 2)]
     sites[2].wait_for(STEP, count=10)
-    assert "evicted peer 2" in machine("evict", address, "2", "--secret-file", str(tmp_path / "ca/ca.secret")).finish()
+    words = "evict", address, "2", "--secret-file", str(tmp_path / "ca/ca.secret")
+    assert "evicted peer 2" in machine("grapevine", *words).finish()
     assert "peer 2 was evicted by the operator" in sites.pop().finish(ExitCode.EVICTED)
     assert "peer 2 was evicted" in start_certified(machine, tmp_path, 2, options).finish(ExitCode.EVICTED)
     sites[0].wait_for_more(STEP, 20)
