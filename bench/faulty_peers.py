@@ -38,7 +38,9 @@ COLUMNS: Final[dict[str, dict[str, object]]] = {
 def cell(fault: str, options: dict[str, object], num_seeds: int) -> str:
     with tempfile.TemporaryDirectory() as folder:
         (file := Path(folder, "scenario.toml")).write_text(fault and f"[[fault]]\npeer = 1\n{fault}")
-        reports = [simulate(validated({**COMMON, **options, "scenario": file, "seed": seed})) for seed in range(num_seeds)]
+        reports = [
+            simulate(validated({**COMMON, **options, "scenario": file, "seed": seed})) for seed in range(num_seeds)
+        ]
     mean, worst = (fmean(each[name] for each in reports) for name in ("test_accuracy", "worst_peer_test_accuracy"))
     return f"{100 * mean:.1f} ({100 * worst:.1f})"
 

@@ -95,6 +95,8 @@ def _conflicts(config: Config) -> Iterator[str]:
             yield f"--wire-dtype: {wire} needs fixed edges, but --random-graph-every changes them; use bf16 or fp16"
     if _consensus_step(config) is not None and not wire.keeps_replicas:
         yield f"--consensus-step: this option has no effect with --wire-dtype {wire}, only with int8 and top-k:R; leave it out"
+    if kind.shares_batches and not config.quarantine:
+        yield f"--no-quarantine: {name} never quarantines a peer; leave it out"
     if _num_faulty(config) and wire.keeps_replicas:
         yield f"--clipped-gossip: this option needs whole models, but --wire-dtype {wire} sends changes; use bf16 or fp16"
     if _num_faulty(config) and config.task == TIMING:
@@ -339,6 +341,7 @@ def make_algorithm(
         num_params=num_params,
         steps_locally=steps_locally(config),
         has_script=config.task == SCRIPT,
+        quarantines=config.quarantine,
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor

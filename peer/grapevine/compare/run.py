@@ -100,6 +100,7 @@ def _values(cell: Cell, base: Config) -> dict[str, Any]:
     given = base.model_dump(exclude_unset=True)
     if traits_of(cell.algorithm).shares_batches:
         given.pop("topology", None)
+        given.pop("quarantine", None)
     return {**given, **asdict(cell), "seed": base.seed + cell.seed, "report": None}
 
 

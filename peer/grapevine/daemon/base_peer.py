@@ -87,6 +87,7 @@ class BasePeer(ABC):
     Attributes:
         stop_reason: Why the training ended; "" before its end.
         on_start: Functions to call when the training starts.
+        on_evicted: Called with the error of an eviction, before the peer closes any connection.
         on_training_caller: Called with the address and run name of each training peer that introduces itself.
         script_status: Returns the script's status, or None for a task.
         script_weights: Returns the script's packed weights, or None for a task.
@@ -115,6 +116,7 @@ class BasePeer(ABC):
         self.bound = BoundPorts(peer, "", -1)
         self.stop_reason = ""
         self.on_start: list[Callable[[], object]] = []
+        self.on_evicted: Callable[[Fatal], object] = lambda fatal: None
         self.on_training_caller: Callable[[str, str], object] = lambda address, run: None
         self.script_status: Callable[[], ScriptStatus | None] = lambda: None
         self.script_weights: Callable[[], Coroutine[Any, Any, Tensor | None]] = _no_weights
@@ -270,7 +272,9 @@ class BasePeer(ABC):
         self._interrupt()
 
     def _leave_evicted(self) -> None:
-        self._fail(Fatal(ExitCode.EVICTED, f"peer {self.peer} was evicted by the operator, and can't rejoin this run"))
+        fatal = Fatal(ExitCode.EVICTED, f"peer {self.peer} was evicted by the operator, and can't rejoin this run")
+        self.on_evicted(fatal)
+        self._fail(fatal)
         self._stop_requested.set()
 
     def _fail(self, fatal: Fatal) -> None:

@@ -205,6 +205,13 @@ class DaemonConnection:
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
 
+    def raise_refusal(self) -> None:
+        """Raise ClusterError if the last messages of a lost daemon forbid the script to continue alone."""
+        with suppress(EOFError, OSError, ValueError):
+            while self.is_open and self.has_message(0):
+                if isinstance(message := receive(self._connection), DaemonFailed) and message.is_refusal:
+                    raise ClusterError(*message[:2])
+
     def see_news(self) -> None:
         """Print what the daemon has reported, without waiting."""
         if self._joined is not None:

@@ -10,7 +10,7 @@ from grapevine.security.authority_folder import AuthorityFolder
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
 from tests.script.gossip.runs import check_same_model
-from tests.script.gossip.test_faults import STEP, finish
+from tests.script.gossip.test_faults import STEP, finish, start_site
 from tests.script.gossip.test_lost_sites import start_certified
 from tests.script.machines import Start
 
@@ -34,3 +34,16 @@ def test_the_other_sites_succeed_without_an_evicted_one(machine: Start, tmp_path
     outputs = finish(sites, tmp_path)
     check_same_model(outputs, error=0.5)
     assert "at the end of the training, peer 2" in outputs[0]
+
+
+@pytest.mark.parametrize("split", ["calls", pytest.param("loader", marks=pytest.mark.nightly)])
+def test_an_evicted_script_does_not_train_on_alone(machine: Start, tmp_path: Path, split: str) -> None:
+    words = ["--join", address := free_address(), "--min-peers", "2", "--split", split]
+    first = start_site(machine, tmp_path, 0, words)
+    first.wait_for("started a cluster")
+    second = start_site(machine, tmp_path, 0, words)
+    second.wait_for(STEP, count=10)
+    machine("grapevine", "evict", address, "1").finish()
+    assert "peer 1 was evicted by the operator" in second.finish(ExitCode.EVICTED)
+    first.wait_for_more(STEP, 5)
+    finish([first], tmp_path)

@@ -147,6 +147,7 @@ class Session:
             loop.send(message)
             loop.run()
             calling.serve(calls)
+            host.on_evicted = lambda fatal: loop.send(self._failure(fatal))  # or the script would continue alone
             _report_others(host, loop, message.num_others)
 
         calls = await listener.loop(number + DEFAULT_ENGINE_OFFSET)

@@ -190,6 +190,7 @@ class CallLoop(Engine):
                 self.connection, self._context.peer, adopts=self._context.optimizers is not None
             )
             self._context.start_seconds += time.monotonic() - began
+            communicator.on_lost = self._daemon.raise_refusal
             communicator.profiler.min_batch_norm, communicator.on_reply, communicator.on_fast_forward = (
                 self._request.min_batch_norm,
                 self._see_reply,

@@ -86,6 +86,7 @@ class Communicator:
         settings: The optimizer options, such as the learning rate, for fingerprints.
         status: The template for the next request. Other classes set some of its fields.
         on_reply: Called after each reply of the daemon.
+        on_lost: Called when the connection to the daemon is lost. It raises ClusterError if the script must stop.
         on_fast_forward: Called when a fast-forward starts.
         before_event: Callbacks that run before each event that is not nested in a forward pass.
         has_zeros: Whether the current fast-forward has given the script zeros in place of real values.
@@ -103,6 +104,7 @@ class Communicator:
         self.settings: tuple[float, ...] = ()
         self.status = ScriptRequest(())
         self.on_reply: Callable[[], object] = lambda: None
+        self.on_lost: Callable[[], object] = lambda: None
         self.on_fast_forward: Callable[[], object] = lambda: None
         self.before_event: list[Callable[[], object]] = []
         self.has_zeros = False
@@ -575,6 +577,7 @@ class Communicator:
 
     def _on_daemon_lost(self) -> None:
         """Continue alone after the connection to the daemon is lost. Raises ClusterError during a fast-forward."""
+        self.on_lost()
         if not self.is_up_to_date:
             raise WeightsLost().as_error(ClusterError, ExitCode.LOST)
         print_notice("the connection to the Grapevine daemon was lost; the script continues without the cluster")
