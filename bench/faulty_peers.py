@@ -26,7 +26,6 @@ ROWS: Final[dict[str, tuple[str, dict[str, object]]]] = {
     "inputs times 255": ("input_scale = 255", {}),
     "wrong labels": ("wrong_labels = true", {}),
     "negated gradients": ("gradient_scale = -1", {}),
-    "negated gradients, MATCHA": ("gradient_scale = -1", {"algorithm": "matcha"}),
 }
 COLUMNS: Final[dict[str, dict[str, object]]] = {
     "`--no-quarantine`": {"quarantine": False},
