@@ -332,5 +332,4 @@ def test_the_page_names_a_quarantined_peer(browser: Browser) -> None:
         expect(page.locator("#warnings")).to_contain_text("Peer 1 is quarantined since round 7", timeout=TIMEOUT_MS)
         expect(page.locator("#peer-1 .bad")).to_have_text("quarantined")
         expect(page.locator(".has-faults #node-1.faulty")).to_have_count(1)
-        page.screenshot(path="/tmp/op.png", full_page=True)
         page.close()
