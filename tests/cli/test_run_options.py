@@ -163,7 +163,6 @@ def test_a_refusal_has_a_reason(typed: dict[str, Any], sentence: str) -> None:
         ("--loss-reduction sum", "--loss-reduction: this option needs --split loader"),
         ("--loss-reduction sum --whole-batches", "no effect if each peer computes full batches"),
         ("--loss-reduction sum --partition own", "no effect if each peer computes full batches"),
-        ("--loss-reduction sum --local-steps 4", "only ring-all-reduce without --local-steps"),
         ("--trusted-network --partition own", "--trusted-network: with --partition own"),
         ("--trusted-network --split loader", "--trusted-network: this option has no effect with --split loader"),
         ("--trusted-network --local-steps 2", "--trusted-network: this option has no effect with --local-steps"),

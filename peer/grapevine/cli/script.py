@@ -74,7 +74,7 @@ LossReduction = Annotated[
     typer.Option(
         "--loss-reduction",
         metavar="mean|sum",
-        help="With --split loader or ring-all-reduce: how the script's losses reduce over a batch. The gradients of the shards are "
+        help="With --split loader or gossip: how the script's losses reduce over a batch. The gradients of the shards are "
         "averaged for mean, and added for sum (default: inferred from the loss)",
         rich_help_panel=SHARING,
     ),

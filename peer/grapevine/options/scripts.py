@@ -311,11 +311,8 @@ def _loss_reduction_conflicts(config: Config, given: Mapping[str, Any]) -> Itera
         yield f"--loss-reduction: use mean or sum, not {given['loss_reduction']!r}"
     if given.get("whole_batches") or config.partition == "own":
         yield "--loss-reduction: this option has no effect if each peer computes full batches; leave it out"
-    if config.algorithm == SHARED_BATCH:
-        if given.get("split") != "loader":
-            yield "--loss-reduction: this option needs --split loader"
-    elif config.algorithm != "ring-all-reduce" or config.local_steps > 1:
-        yield "--loss-reduction: of the gossip algorithms, only ring-all-reduce without --local-steps has this choice; leave it out"
+    if config.algorithm == SHARED_BATCH and given.get("split") != "loader":
+        yield "--loss-reduction: this option needs --split loader or a gossip algorithm"
 
 
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:

@@ -183,6 +183,8 @@ input_metadata: Final[Callable[[Any], Any]] = attrgetter(_member(f"{_NODES}.MulB
 SAVED_SELF: Final = _member(f"{_NODES}.MulBackward0._saved_self")
 SAVED_OTHER: Final = _member(f"{_NODES}.MulBackward0._saved_other")
 SAVED_DIM: Final = _member(f"{_NODES}.MeanBackward1._saved_dim")
+SAVED_EXPONENT: Final = _member(f"{_NODES}.PowBackward0._saved_exponent")
+SAVED_ORD: Final = _member(f"{_NODES}.LinalgVectorNormBackward0._saved_ord")
 SAVED_REDUCTION: Final = _member(f"{_NODES}.NllLossBackward0._saved_reduction")
 SAVED_TOTAL_WEIGHT: Final = _member(f"{_NODES}.NllLossBackward0._saved_total_weight")
 

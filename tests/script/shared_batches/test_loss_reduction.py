@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import random
 import re
@@ -50,7 +51,6 @@ HIDDEN: dict[str, tuple[Loss, str]] = {
     "schedule over the size": (lambda x, step: x.sum() * (step / len(x)), "mean"),
     "schedule times the size": (lambda x, step: x.mean() * (step * len(x)), "sum"),
     "fraction of the batch": (lambda x, step: x.mean() * (len(x) / 64), "sum"),
-    "function of means": (lambda x, step: torch.stack([x.mean(), x.mean()]).abs().sum(), "mean"),
 }
 
 
@@ -158,4 +158,20 @@ def test_the_option_gives_the_result_of_full_batches(machine: Start, tmp_path: P
     smallest_shard, weight = json.loads(re.findall(r"^result (.*)", output, re.MULTILINE)[0])
     assert smallest_shard < 8, output
     assert weight == pytest.approx(-8 * sum(range(41)), rel=1e-5), output
+    assert "--loss-reduction" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("options", ["--algorithm dpsgd", "--local-steps 2 --loss-reduction sum"])
+def test_a_local_step_scales_a_sum_to_the_full_batch(machine: Start, tmp_path: Path, options: str) -> None:
+    script = SCRIPT if "sum" in options else SCRIPT.replace(".mean() * (step * len(x))", ".sum() * 40")
+    script = script.replace("append(len(x))", "append((len(x), model.weight.grad.item() / FACTOR))")
+    (tmp_path / "train.py").write_text(
+        script.replace("FACTOR", "step" if "sum" in options else "40") + "print('steps', seen)"
+    )
+    words = "run", "--local", "2", "--min-peers", "2", "--closing", "barrier", *options.split(), "train.py"
+    output = machine(PATIENT, *words).finish()
+    steps = ast.literal_eval(re.findall(r"^steps (.*)", output, re.MULTILINE)[0])
+    assert any(size < 8 and gradient == pytest.approx(8) for size, gradient in steps), output
     assert "--loss-reduction" not in output

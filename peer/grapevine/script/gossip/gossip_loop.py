@@ -72,11 +72,13 @@ class GossipLoop(Engine):
             on_step=self._after_step,
             on_refusal=daemon.lose,
             num_whole=lambda: 0 if request.has_own_data else self.batches.num_whole,
+            num_copies=lambda: self.batches.num_copies,
         )
         self.batches.random.accelerators = gradients.accelerators
         # The weight of a site's gradient must not reveal the tokens or the class weights in its loss.
-        gradients.losses.is_idle = request.has_own_data or not request.sums_gradients
+        gradients.losses.is_idle = request.has_own_data or (request.whole_batches and not request.sums_gradients)
         gradients.losses.declared_reduction = request.loss_reduction
+        gradients.losses.num_batches = lambda: self.batches.num_in_step
         gradients.sums_buffers = False
         daemon.on_lost = self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop, self._see_line)
@@ -375,6 +377,7 @@ class GossipLoop(Engine):
     def _join(self) -> Participant:
         request, optimizers = self._request, self.gradients.optimizers
         exchanges = exchanges_gradients(request, optimizers, self.gradients.find_opaque())
+        self.gradients.losses.is_local = not exchanges
         if exchanges and not (request.sums_gradients or request.has_own_data):
             self._times.pace.fix = GRADIENT_MIXING_FIX
         earlier = self._script.model.parameters if self._script else ()

@@ -150,6 +150,11 @@ class Batches:
         return self._steps.num_whole
 
     @property
+    def num_in_step(self) -> int:
+        """The number of batches to which the samples of the last step belong."""
+        return self._steps.num_batches
+
+    @property
     def num_copies(self) -> int:
         """The number of padding samples that the last step computed for single-sample shards."""
         return self._steps.num_single * (self.min_samples - 1)

@@ -20,6 +20,7 @@ class StepSamples:
         batches_per_step: The number of accumulated batches. None until the script has run two steps.
         num_samples: The number of samples that this peer has computed.
         num_whole: The global batch size of the last step, or 0 if unknown.
+        num_batches: The number of batches in the last step that had any.
         last_size: The size of this peer's shard of the last batch.
         reuses_batches: Whether a step has had no new batch, as in a GAN.
         digest: Identifies the samples of the last batch.
@@ -35,7 +36,7 @@ class StepSamples:
         self.counts_on = self._has_used_part = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
-        self.num_single = self.last_size = 0
+        self.num_single = self.last_size = self.num_batches = 0
         self.reuses_batches = False
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
 
@@ -87,6 +88,7 @@ class StepSamples:
         if used := self._take_used():
             divided = [batch for batch in used if batch.is_divided]
             self._weight = float(sum(batch.num_own for batch in divided or used))
+            self.num_batches = len(divided or used)
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
             shards = [batch for batch in divided if isinstance(batch.origin, Pass)]

@@ -106,6 +106,7 @@ class SplitLoop(Engine):
         )
         shards.num_cores = context.num_cores
         gradients.losses.declared_reduction = request.loss_reduction
+        gradients.losses.num_batches = lambda: batches.num_in_step
         gradients.is_whole_process = context.is_whole_process
         for optimizer in context.optimizers or ():
             gradients.register(optimizer)

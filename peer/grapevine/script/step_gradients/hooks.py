@@ -377,6 +377,7 @@ class Gradients:
     def _end_step(self, optimizer: Optimizer) -> None:
         trained = self._trained[optimizer]
         self._recent.append((optimizer, trained.modules))
+        self.losses.end_step(trained.number)
         trained.settings.restore()
         while trained.hidden:  # the script may read them after the step
             parameter, gradient = trained.hidden.pop()
@@ -400,7 +401,7 @@ class Gradients:
             trained = self._trained[optimizer] = _Trained(self._num_optimizers, self._changes.num)
             self._num_optimizers += 1
             self._has_new = True
-            self.losses.forget_shapes()
+            self.losses.read_next_graphs()
             self._watch(trained, _trainable(optimizer))
             if self.refusal is None and (sentence := reason_to_refuse(optimizer)) is not None:
                 self.refusal = sentence
@@ -426,7 +427,7 @@ class Gradients:
         """
         is_by_backward, vector = trained.num_seen != self._changes.num, trained.vector
         # A step without other peers does not use the vector, so skip the check for changed parameters.
-        if vector is None or not (is_step and is_by_backward and self.losses.is_idle):
+        if vector is None or not (is_step and is_by_backward and (self.losses.is_idle or self.losses.is_local)):
             if self.refusal is not None or not (parameters := _trainable(optimizer)):
                 return loss
             vector = self._vector(optimizer, trained, parameters)
@@ -440,13 +441,28 @@ class Gradients:
             trained.is_summed, trained.is_skipped = True, False
             weight, self.summing = self._weight(), optimizer
             if self._keeps_own(weight, lambda: self._kind(optimizer, trained), trained.last is None):
-                self.whole_loss, _ = self.losses.take(0.0, 0.0)
+                self._weigh_locally(optimizer, trained, weight)
                 vector.mark()
                 return loss
             vector = self._vector(optimizer, trained, _trainable(optimizer))
             mean = self._add_up(optimizer, trained, vector, weight, scale, _number(loss))
             return _with_value(loss, mean)
         return loss
+
+    def _weigh_locally(self, optimizer: Optimizer, trained: _Trained, samples: float) -> None:
+        """Scale the gradients and the loss of a shard to estimates for the global batch, without an all-reduce."""
+        parameters = [] if self.losses.is_idle else _parameters(optimizer)
+        computed = samples and samples + self._num_copies()
+        printed, (factor, _, relative) = self.losses.take(computed, self._num_whole(), trained.number, parameters)
+        self.whole_loss = printed
+        if factor != 1:
+            self.whole_loss = [printed[0].mul_(factor)] if len(printed) == 1 else [each * factor for each in printed]
+        if factor * relative != 1:
+            for gradient in (each.grad for each in parameters if each.grad is not None):
+                if relative:
+                    gradient.mul_(factor * relative)
+                else:  # a mean of no tokens is NaN
+                    gradient.zero_()
 
     def _is_set_by_hand(self, trained: _Trained, vector: GradientVector, is_step: bool) -> bool:
         return (is_step and trained.is_by_hand and not trained.is_summed) or vector.has_other_gradients()
@@ -462,11 +478,12 @@ class Gradients:
     ) -> float | None:
         """Replace the gradients and the last loss by their means over all peers. Return that loss, or None if unknown."""
         computed = weight and weight + self._num_copies()
-        printed, (factor, density) = self.losses.take(computed, self._num_whole(), trained.number)
+        printed, weighting = self.losses.take(computed, self._num_whole(), trained.number, vector.parameters)
+        factor, density, relative = weighting
         if loss is None and printed:
             loss = sum(map(float, printed))
         self.loss = None if loss is None else loss * factor if weight and density else 0.0
-        factor /= scale()
+        factor *= relative / scale()
         with self.copy_time.measured(vector.parameters), one_thread(vector.vector):
             present, is_finite = vector.write(factor, density, self.loss or 0.0)
         if self.agreement is not None:

@@ -1,7 +1,8 @@
 """Observes the losses from which a script computes its gradients.
 
 A peer computes the loss of its shard. The final operations of the loss determine the shard's weight: a mean over samples is weighted by
-samples, a mean over tokens by tokens, and sums are added. A mean times the batch size, as in YOLO, is a sum.
+samples, a mean over tokens by tokens, and sums are added. A mean times the batch size, as in YOLO, is a sum. Any loss for
+which this weight is unproven or inexact gets a warning.
 
 After the optimizer step, the loss value is replaced by that of the global batch. Most scripts therefore print the same loss as on a single
 machine, and all peers see the same value.
@@ -9,9 +10,8 @@ machine, and all peers see the same value.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Final, NamedTuple
@@ -21,40 +21,69 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from grapevine.script.patching import Method, patched
-from grapevine.script.step_gradients.loss_reduction import Reduction, ReductionInference
-from grapevine.script.step_gradients.loss_terms import MAX_OPERATIONS, Term, shapes_in, terms_of
+from grapevine.script.step_gradients.loss_coupling import CouplingCheck, Graph, read_graph
+from grapevine.script.step_gradients.loss_reduction import Problem, Reduction, ReductionInference
+from grapevine.script.step_gradients.loss_terms import MAX_OPERATIONS, Term, terms_of
 from grapevine.system.torch_internals import NOT_INLINED, backward_pass_id, is_view
 
-#: The shapes in a loss are compared for this many full batch sizes, and as many shard sizes.
-MAX_SIZES: Final = 3
 MIXED: Final = (
-    "the loss adds a sum over samples to other terms, so the result differs from that of one machine; divide this sum by the number of "
-    "samples, or use --whole-batches"
+    "the loss is neither a mean nor a sum over the batch, for instance because it adds one to the other, so the result differs from that "
+    "of one machine; divide each sum over samples once by their number, or use --whole-batches"
 )
 AMBIGUOUS: Final = (
     "can't tell whether the loss is a mean or a sum over the batch, so it is treated as a {}. A wrong choice scales the gradients; "
     "pass --loss-reduction mean or --loss-reduction sum on all hosts. For a mean over tokens, write `/ num_tokens` instead"
 )
 COMPARING: Final = (
-    "the loss compares the samples of a batch with each other, but each peer has only a shard of the batch, so the "
-    "result differs from that of one machine; use --whole-batches"
+    "the loss compares the samples of a batch with each other, or is a nonlinear function of their sum, but each peer has only a shard "
+    "of the batch, so the result differs from that of one machine; use --whole-batches"
 )
-
-
-#: The terms of a loss that is not examined.
-ONE_MEAN: Final = [Term()]
+DENOMINATORS: Final = (
+    "the terms or micro-batches of the loss average over different numbers of tokens or targets, and each peer counts only those of its "
+    "shard, so the result differs from that of one machine; divide all of them by the same count, or use --whole-batches"
+)
+PADDED: Final = (
+    "the loss is divided by the padded length of its batch, but each peer pads only its shard, so the result differs from that of one "
+    "machine; divide by the number of tokens, pad to a fixed length, or use --whole-batches"
+)
+INEXACT: Final = {Problem.MIXED: MIXED, Problem.DENOMINATORS: DENOMINATORS, Problem.PADDED: PADDED}
+#: A problem that is inferred from changing numbers must last this long. The short last step of an epoch changes them twice.
+LASTING_STEPS: Final = 3
+#: The density of the other shards is estimated from about this many steps.
+DENSITY_STEPS: Final = 50
+#: At most this many backward passes of a step are checked for coupled samples.
+MAX_GRAPHS: Final = 3
 
 
 class Weighting(NamedTuple):
     """How a shard's gradient contributes to that of the global batch.
 
     Attributes:
-        factor: Scales it to an estimate for the global batch.
+        factor: Scales it, and the loss, to an estimate for the global batch.
         density: The weight of each sample, for instance the mean number of tokens.
+        relative_density: Also scales the gradient. It replaces `density` if the peers average only their models.
     """
 
     factor: float = 1.0
     density: float = 1.0
+    relative_density: float = 1.0
+
+
+class _History:
+    """What the earlier steps of one optimizer have shown."""
+
+    def __init__(self) -> None:
+        self.inference, self.coupling = ReductionInference(), CouplingCheck()
+        self.was_sum: bool | None = None  # in the first sharded step
+        self.problems: list[set[Problem]] = []  # of the last sharded steps
+        self.earlier_problems: set[Problem] = set()
+        self._density, self._num_steps = 0.0, 0
+
+    def relative_density(self, density: float, fraction: float) -> float:
+        """Return a shard's density over that of the global batch, assuming that the other shards have the usual density."""
+        self._num_steps = min(self._num_steps + 1, DENSITY_STEPS)
+        self._density += (density - self._density) / self._num_steps
+        return density and density / (self._density + fraction * (density - self._density))
 
 
 class Losses:
@@ -64,73 +93,104 @@ class Losses:
         warn: Called once with a message if sharding can't reproduce the loss of the full batch.
 
     Attributes:
-        is_idle: Whether this peer takes the next step alone, so that the type of reduction does not matter.
+        is_idle: Whether this peer computes the next batch in full, so that the type of reduction does not matter.
+        is_local: Whether the peers average their models instead of their gradients.
         declared_reduction: The value of `--loss-reduction`, or None to infer it.
+        num_batches: Returns the number of batches in the current step. 0 means one for each backward pass.
     """
 
     def __init__(self, warn: Callable[[str], object]) -> None:
-        self.is_idle = False
+        self.is_idle = self.is_local = False
         self.declared_reduction: str | None = None
+        self.num_batches: Callable[[], int] = lambda: 0
         self._warn = warn
         self._warnings: set[str] = set()
         self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
         self._terms: list[list[Term]] = []
-        self._inferences: dict[int, ReductionInference] = defaultdict(ReductionInference)  # by the optimizer
-        self._was_sum: dict[int, bool] = {}  # in each optimizer's first sharded step
-        self._shapes: list[list[int]] | None = None  # in the last loss; None: the next backward pass reads them
-        self._sizes: dict[float, list[list[int]]] = {}  # number of samples -> shapes
+        self._graphs: list[Graph] = []
+        self._histories: dict[int, _History] = defaultdict(_History)  # by the optimizer
+        self._num_graph_steps = 1  # the graphs of this many more steps are read
+        self._last: Weighting | None = None
+        self._weighted: list[Sequence[Tensor]] = []  # the parameters to which the last weighting was applied
+        self._stepped: set[int] = set()  # the optimizers that have stepped since then
         self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
 
-    def take(self, samples: float, whole: float, optimizer: int = 0) -> tuple[list[Tensor], Weighting]:
+    def take(
+        self, samples: float, whole: float, optimizer: int = 0, parameters: Sequence[Tensor] = ()
+    ) -> tuple[list[Tensor], Weighting]:
         """Return the values of the losses since the last call, and their weighting. The script sees changes to the values.
 
         Args:
             samples: The size of this peer's shard.
             whole: The global batch size, or 0 if the batch was not sharded.
             optimizer: The optimizer's index.
+            parameters: Those whose gradients the caller weights.
         """
-        values, losses, self._values, self._terms = self._values, self._terms, [], []
+        values, losses, graphs = self._values, self._terms, self._graphs
+        self._values, self._terms, self._graphs = [], [], []
+        if not values and self._last is not None and optimizer not in self._stepped:
+            # One backward pass can serve several optimizers. A wrapper shares its parameters with the inner optimizer.
+            weighted = {id(each) for group in self._weighted for each in group}
+            self._weighted.append(parameters)
+            return [], self._last if weighted.isdisjoint(map(id, parameters)) else Weighting()
+        self._last, self._weighted, self._stepped = Weighting(), [parameters], set()
+        if samples and (losses or not (values or self.is_idle)):
+            self._last = self._weigh(
+                self._histories[optimizer], losses or [[Term()]], graphs, samples, whole or samples
+            )
         known = [value for value in values if value is not None]
-        known = known if len(known) == len(values) else []
-        if not samples:
-            return known, Weighting()
-        inferred = Reduction(is_sum=False, num_averaged=samples)
-        if known:
-            self._compare_shapes(samples / len(losses), is_divided=samples < whole)
-            inferred = self._inferences[optimizer].infer(losses, samples)
-            if samples < whole and self.declared_reduction is None:
-                self._check(inferred, optimizer)
-        is_sum = inferred.is_sum if self.declared_reduction is None else self.declared_reduction == "sum"
-        if is_sum:
-            return known, Weighting(factor=(whole or samples) / samples)
-        return known, Weighting(density=inferred.num_averaged / samples)
+        return known if len(known) == len(values) else [], self._last
 
-    def _check(self, inferred: Reduction, optimizer: int) -> None:
-        """Warn if the inferred reduction of a sharded step may give another gradient than the full batch."""
-        if inferred.is_mixed:
-            self._warn_once(MIXED)
-        has_changed = self._was_sum.setdefault(optimizer, inferred.is_sum) != inferred.is_sum
-        if inferred.is_ambiguous or has_changed:
+    def end_step(self, optimizer: int) -> None:
+        """Record a step. The optimizer's next gradient does not come from the losses so far."""
+        self._stepped.add(optimizer)
+
+    def read_next_graphs(self) -> None:
+        """Check the next step of each optimizer for coupled samples."""
+        self._num_graph_steps = min(len(self._histories) + 1, MAX_GRAPHS)
+
+    def _weigh(
+        self, history: _History, losses: list[list[Term]], graphs: list[Graph], samples: float, whole: float
+    ) -> Weighting:
+        num_batches = self.num_batches() or len(losses)
+        inferred = history.inference.infer(losses, samples, num_batches)
+        self._num_graph_steps -= 1
+        for index, terms in enumerate(losses[: 1 if len(losses) > MAX_GRAPHS else None]):
+            form = index, frozenset(term.form for term in terms)
+            graph = graphs[index] if index < len(graphs) else None
+            history.coupling.record(form, graph, samples / num_batches, is_sharded=samples < whole)
+            if history.coupling.needs_graph:
+                self.read_next_graphs()
+        if samples < whole:
+            self._check(inferred, history)
+        if inferred.is_sum if self.declared_reduction is None else self.declared_reduction == "sum":
+            return Weighting(factor=whole / samples)
+        density = inferred.num_averaged / samples
+        if not self.is_local:
+            return Weighting(density=density)
+        if samples >= whole:
+            return Weighting()
+        return Weighting(
+            density=float(density > 0), relative_density=history.relative_density(density, samples / whole)
+        )
+
+    def _check(self, inferred: Reduction, history: _History) -> None:
+        """Warn if a sharded step may give another gradient than the full batch."""
+        if history.coupling.is_coupled:
+            self._warn_once(COMPARING)
+            return
+        history.problems = [*history.problems[1 - LASTING_STEPS :], inferred.problems]
+        lasting = set.intersection(*history.problems) if len(history.problems) == LASTING_STEPS else set()
+        lasting |= inferred.problems & {Problem.MIXED, Problem.OPAQUE} & history.earlier_problems
+        history.earlier_problems |= inferred.problems
+        for problem, sentence in INEXACT.items():
+            if problem in lasting:
+                self._warn_once(sentence)
+        if history.was_sum is None:
+            history.was_sum = inferred.is_sum
+        is_guess = inferred.is_ambiguous or history.was_sum != inferred.is_sum or lasting.difference(INEXACT)
+        if is_guess and self.declared_reduction is None:
             self._warn_once(AMBIGUOUS.format("sum" if inferred.is_sum else "mean"))
-
-    def _compare_shapes(self, samples: float, *, is_divided: bool) -> None:
-        """Warn if the loss uses a [batch, batch] tensor, as contrastive losses do. Sharding changes such a loss."""
-        shapes, self._shapes = self._shapes, []
-        if samples in self._sizes or len(self._sizes) >= (2 * MAX_SIZES if is_divided else MAX_SIZES):
-            return
-        if not shapes:
-            self._shapes = None
-            return
-        for other, others in self._sizes.items():
-            for new, old in zip(shapes, others, strict=False):
-                grows = [a and math.isclose(a * other, b * samples) for a, b in zip(new[:2], old, strict=False)]
-                if is_divided and sum(grows) == 2:
-                    self._warn_once(COMPARING)
-        self._sizes[samples] = shapes
-
-    def forget_shapes(self) -> None:
-        """Compare the shapes again, because the script may use another loss from now on."""
-        self._shapes, self._sizes = None, {}
 
     def _warn_once(self, sentence: str) -> None:
         if sentence not in self._warnings:
@@ -149,23 +209,30 @@ class Losses:
             scaled, loss = self._scaled
             loss, self._scaled = loss if tensors is scaled else tensors, (None, None)
             if backward_pass_id() < 0:  # otherwise this is a nested backward pass of activation checkpointing
-                self._observe(loss)
+                self._observe(loss, args[0] if args else options.get("grad_tensors"))
             run(tensors, *args, **options)
 
         setattr(new, NOT_INLINED, True)
         return new
 
-    def _observe(self, loss: Any) -> None:
+    def _observe(self, loss: Any, gradient: Any) -> None:
         # A script can compute gradients without steps.
         del self._values[MAX_OPERATIONS:], self._terms[MAX_OPERATIONS:]
-        # A view can be a part of the model.
-        if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.is_leaf or is_view(loss):
-            self._values.append(None)
+        # A view can be a part of the model, so its value must not be replaced.
+        self._values.append(loss.data if _is_scalar(loss) and not is_view(loss) else None)
+        if self.is_idle:
             return
-        self._values.append(loss.data)
-        self._terms.append(ONE_MEAN if self.is_idle else terms_of(loss))
-        if self._shapes is None and not self.is_idle:
-            self._shapes = shapes_in(loss)
+        parts = loss if isinstance(loss, list | tuple) else [loss]
+        found: list[tuple[Term, list[Any]]] = []
+        for index, part in enumerate(parts):
+            start = Term().operand(index) if len(parts) > 1 else Term()
+            if not _is_scalar(part) or not isinstance(gradient, Tensor | None):
+                found.append((start, []))
+            else:
+                found += terms_of(part, start if gradient is None else start.multiplied(gradient.detach()))
+        self._terms.append([term for term, _ in found])
+        if self._num_graph_steps > 0 and len(self._graphs) < MAX_GRAPHS:
+            self._graphs.append(read_graph([node for term, nodes in found if not term.is_penalty for node in nodes]))
 
     def _after_scaling(self, scale: Method) -> Method:
         @wraps(scale)
@@ -174,3 +241,7 @@ class Losses:
             return self._scaled[0]
 
         return new
+
+
+def _is_scalar(loss: Any) -> bool:
+    return isinstance(loss, Tensor) and loss.numel() == 1 and not loss.is_leaf
