@@ -161,7 +161,8 @@ def test_the_shards_give_the_full_gradient_without_a_warning(name: str) -> None:
 @pytest.mark.parametrize("name", NEEDLESSLY_REPORTED)
 def test_an_unproven_mean_is_still_weighted_as_one(name: str) -> None:
     error, warnings = compare(NEEDLESSLY_REPORTED[name], UNEVEN)
-    assert error < ROUNDING and AS_MEAN in warnings
+    assert error < ROUNDING
+    assert AS_MEAN in warnings
 
 
 @pytest.mark.parametrize("name", REPORTED)
@@ -169,13 +170,15 @@ def test_another_gradient_is_reported_with_its_cause(name: str) -> None:
     loss, cause = REPORTED[name]
     for cuts in (EVEN, UNEVEN):
         error, warnings = compare(loss, cuts)
-        assert error > ROUNDING and cause in warnings, (error, cuts, [each[:40] for each in warnings])
+        assert error > ROUNDING
+        assert cause in warnings, (error, cuts, [each[:40] for each in warnings])
 
 
 @pytest.mark.parametrize("name", ["classes", "VAE", "loop", "tokens over samples"])
 def test_accumulation_is_exact(name: str) -> None:
     error, warnings = compare(EXACT[name], UNEVEN, accumulation=2)
-    assert error < ROUNDING and not warnings
+    assert error < ROUNDING
+    assert not warnings
 
 
 def test_accumulated_means_over_tokens_are_reported() -> None:
@@ -187,12 +190,14 @@ def test_without_a_full_batch_only_unproven_losses_are_reported() -> None:
     assert compare(EXACT["loop"], EVEN[2:])[1] == {AS_MEAN}
     for name in ("classes", "flat tokens", "tokens of Trainer", "tokens over samples", "VAE"):
         error, warnings = compare(EXACT[name], [4] * 8)
-        assert error < ROUNDING and not warnings, name
+        assert error < ROUNDING
+        assert not warnings, name
 
 
 def test_the_option_silences_only_what_it_fixes() -> None:
     error, warnings = compare(fused, UNEVEN, declared="sum")
-    assert error < ROUNDING and not warnings
+    assert error < ROUNDING
+    assert not warnings
     assert compare(REPORTED["mean and sum"][0], EVEN, declared="sum")[1] == {MIXED}
 
 

@@ -401,7 +401,7 @@ class Gradients:
             trained = self._trained[optimizer] = _Trained(self._num_optimizers, self._changes.num)
             self._num_optimizers += 1
             self._has_new = True
-            self.losses.read_next_graphs()
+            self.losses.read_next_graphs(trained.number)
             self._watch(trained, _trainable(optimizer))
             if self.refusal is None and (sentence := reason_to_refuse(optimizer)) is not None:
                 self.refusal = sentence

@@ -53,6 +53,8 @@ LASTING_STEPS: Final = 3
 DENSITY_STEPS: Final = 50
 #: At most this many backward passes of a step are checked for coupled samples.
 MAX_GRAPHS: Final = 3
+#: A backward pass does not show its optimizer. So graphs are read until that optimizer steps, or others have taken this many steps.
+MAX_WAIT: Final = 10
 
 
 class Weighting(NamedTuple):
@@ -109,7 +111,7 @@ class Losses:
         self._terms: list[list[Term]] = []
         self._graphs: list[Graph] = []
         self._histories: dict[int, _History] = defaultdict(_History)  # by the optimizer
-        self._num_graph_steps = 1  # the graphs of this many more steps are read
+        self._waiting = {self._histories[0]: MAX_WAIT}  # those that need graphs, with the steps that they still wait
         self._last: Weighting | None = None
         self._weighted: list[Sequence[Tensor]] = []  # the parameters to which the last weighting was applied
         self._stepped: set[int] = set()  # the optimizers that have stepped since then
@@ -145,22 +147,22 @@ class Losses:
         """Record a step. The optimizer's next gradient does not come from the losses so far."""
         self._stepped.add(optimizer)
 
-    def read_next_graphs(self) -> None:
-        """Check the next step of each optimizer for coupled samples."""
-        self._num_graph_steps = min(len(self._histories) + 1, MAX_GRAPHS)
+    def read_next_graphs(self, optimizer: int) -> None:
+        """Check the next step of an optimizer for coupled samples."""
+        self._waiting[self._histories[optimizer]] = MAX_WAIT
 
     def _weigh(
         self, history: _History, losses: list[list[Term]], graphs: list[Graph], samples: float, whole: float
     ) -> Weighting:
         num_batches = self.num_batches() or len(losses)
         inferred = history.inference.infer(losses, samples, num_batches)
-        self._num_graph_steps -= 1
+        self._waiting = {each: left - 1 for each, left in self._waiting.items() if left and each is not history}
         for index, terms in enumerate(losses[: 1 if len(losses) > MAX_GRAPHS else None]):
             form = index, frozenset(term.form for term in terms)
             graph = graphs[index] if index < len(graphs) else None
             history.coupling.record(form, graph, samples / num_batches, is_sharded=samples < whole)
             if history.coupling.needs_graph:
-                self.read_next_graphs()
+                self._waiting[history] = MAX_WAIT
         if samples < whole:
             self._check(inferred, history)
         if inferred.is_sum if self.declared_reduction is None else self.declared_reduction == "sum":
@@ -231,7 +233,7 @@ class Losses:
             else:
                 found += terms_of(part, start if gradient is None else start.multiplied(gradient.detach()))
         self._terms.append([term for term, _ in found])
-        if self._num_graph_steps > 0 and len(self._graphs) < MAX_GRAPHS:
+        if self._waiting and len(self._graphs) < MAX_GRAPHS:
             self._graphs.append(read_graph([node for term, nodes in found if not term.is_penalty for node in nodes]))
 
     def _after_scaling(self, scale: Method) -> Method:
