@@ -36,7 +36,10 @@ def per_sample(b: Batch) -> list[Tensor]:
 
 
 def chunks(b: Batch) -> Iterator[tuple[Tensor, int]]:
-    return ((cross_entropy(out, label), len(out)) for out, label in zip(b.out.split(5), b.label.split(5), strict=True))
+    return (
+        (cross_entropy(out, label), len(out))
+        for out, label in zip(torch.split(b.out, 5), torch.split(b.label, 5), strict=True)
+    )
 
 
 def dice(out: Tensor, target: Tensor, dim: int | None = None) -> Tensor:
@@ -110,7 +113,7 @@ EXACT: dict[str, Loss] = {
     "backward pass per sample": per_sample,
     "two backward passes": lambda b: [errors(b).mean(), cross_entropy(b.out, b.label)],
     "uneven micro-batches": lambda b: [loss * size / b.n for loss, size in chunks(b)],
-    "summed micro-batches": lambda b: [each.sum() / b.n for each in errors(b).split(5)],
+    "summed micro-batches": lambda b: [each.sum() / b.n for each in torch.split(errors(b), 5)],
 }
 #: These are exact too, but the graph does not prove it.
 NEEDLESSLY_REPORTED: dict[str, Loss] = {

@@ -51,7 +51,7 @@ class _TermReduction(NamedTuple):
     power: int
     is_ambiguous: bool = False
     problem: Problem | None = None
-    count: float | None = None  # the denominator, if the graph has it
+    denominator: float | None = None  # if the graph has it
     length: float | None = None  # otherwise the length of the averaged dimension
     is_penalty: bool = False
 
@@ -125,7 +125,9 @@ class ReductionInference:
                     values[_key(term, scalar)].append(scalar.magnitude)
         for key, each in values.items():
             self._scalar(key).record(each, size)
-        in_first_batch = Counter(term.form for terms in losses[: len(losses) // num_batches] for term in terms)
+        in_first_batch = Counter[Hashable](
+            term.form for terms in losses[: len(losses) // num_batches] for term in terms
+        )
         for form, terms in by_form.items():
             self._loop(form).record(terms[: in_first_batch[form] or 1], len(terms) / num_batches, size)
         for history, terms in by_history.items():
@@ -169,7 +171,7 @@ class ReductionInference:
         if found.power and history.is_density_changed:
             found = found._replace(problem=Problem.DENOMINATORS)
         if term.count is not None and (dim is not None or history.is_density_changed or history.has_changed):
-            return found._replace(count=float(term.count) * divisor_of(term))
+            return found._replace(denominator=float(term.count) * divisor_of(term))
         return found._replace(length=None if dim is None else term.lengths[dim])
 
     def _of_mean(self, term: Term) -> _TermReduction:
@@ -188,7 +190,7 @@ class ReductionInference:
         found = self._of_sum(term._replace(divisors=_without(term.divisors, padded)), passes)
         if padded or (history.is_padding_changed and not found.power):
             return found._replace(problem=Problem.PADDED)
-        if found.count is None:
+        if found.denominator is None:
             is_proven = history.has_changed or (history.batch_dim is not None and not history.has_two_sizes)
             is_proven &= bool(term.divisors) or not term.is_assigned
         elif any(each.is_count for each in term.divisors):
@@ -215,7 +217,9 @@ class ReductionInference:
 
     def _have_ratios_changed(self, terms: list[Term], reductions: list[_TermReduction]) -> bool:
         counts = [
-            count for each in reductions if (count := each.length if each.count is None else each.count) is not None
+            count
+            for each in reductions
+            if (count := each.length if each.denominator is None else each.denominator) is not None
         ]
         if len(counts) < 2 or not (total := sum(counts)):
             return False
@@ -225,7 +229,7 @@ class ReductionInference:
 
     def _num_averaged(self, terms: list[_TermReduction], size: float) -> float:
         """Return the weight of one loss. If its terms need different weights, return the number of samples."""
-        counts = [term.count for term in terms if term.count is not None]
+        counts = [term.denominator for term in terms if term.denominator is not None]
         lengths = [term.length for term in terms if term.length is not None]
         self._are_chunks &= sum(counts or lengths) == size
         if not self._are_chunks and (self._are_proportional or (counts and _are_equal(counts))):
