@@ -102,13 +102,13 @@ def test_sites_with_opacus_learn_all_kinds_within_their_privacy_budget(tmp_path:
             "--data",
             str(FASHION),
         )
-        machine("run", "--local", "3", "--partition", "own", "--log-dir", "logs", *script).finish(seconds=LIMIT_SECONDS)
+        command = machine("run", "--local", "3", "--partition", "own", "--log-dir", "logs", *script)
+        assert "quarantined" not in command.finish(seconds=LIMIT_SECONDS)
     outputs = "".join(each.read_text() for each in (tmp_path / "logs").glob("peer-*.log"))
     (accuracy,) = set(re.findall(r"all classes ([\d.]+)%", outputs))
     assert float(accuracy) > 50
     assert [*map(float, re.findall(r"this site ([\d.]+)", outputs))] == pytest.approx([3.0] * 3, abs=0.02)
     assert "grapevine: warning" not in outputs
-    assert "quarantined" not in outputs
 
 
 def test_the_two_fashion_scripts_differ_only_in_the_lines_for_grapevine() -> None:

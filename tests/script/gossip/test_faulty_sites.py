@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,7 @@ def test_only_a_lasting_override_is_reported() -> None:
     [
         ("", "pixels=5 rate=1 sgd=1 larger=1"),
         pytest.param("--compress", "pixels=1 optimizers=2", marks=NIGHTLY),
+        pytest.param("", "rate=5", marks=NIGHTLY),
         pytest.param("", "nan=5", marks=NIGHTLY),
         pytest.param("", "nan=5 scaler=1 larger=1", marks=NIGHTLY),
         pytest.param("--algorithm dpsgd --closing barrier", "pixels=5", marks=NIGHTLY),
@@ -71,3 +73,5 @@ def test_the_healthy_sites_learn(options: str, arguments: str, machine: Start, t
     output = run(machine, tmp_path, options, arguments, 3)[0]
     assert float(lines("error", output)[0]) < 0.4, output
     assert {*lines("rate", output)} == {"0.01"}
+    terminal = (tmp_path / "machine-0.log").read_text()
+    assert {*re.findall(r"peer (\d)(?: on \S+)? is (?:quarantined|outvoted)", terminal)} == {"2"}, terminal
