@@ -242,6 +242,8 @@ class Peer(BasePeer):
                 await self._task_steps.round_ended()
             self._check_samples()
             is_last = control.round == limit or bool(self.stop_reason)
+            if self._checkpoints.are_written:
+                self._fault_watch.check()  # before a new checkpoint replaces one that must be kept
             await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
             await self.after_round()
         if control.round == limit:
