@@ -63,7 +63,7 @@ def frozen_objects() -> None:
     gc.freeze()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", autouse=True)
 def own_variables(request: pytest.FixtureRequest) -> Iterator[None]:
     """Hide the variables of pytest and of other test modules from the inventory, which would count them as the script's."""
     from grapevine.script.recovery import references  # torch must not be imported before OMP_NUM_THREADS is set

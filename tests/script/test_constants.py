@@ -23,8 +23,6 @@ from grapevine.script.state.optimizer_state import StateError, read_optimizer, r
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.script.step_gradients.mean_buffers import MIN_ELEMENTS
 
-pytestmark = pytest.mark.usefixtures("own_variables")
-
 SIZE = 1 << 16
 NUM_TABLES = 6
 
