@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from grapevine.script.recovery.changes import memory_of
 from grapevine.script.recovery.encoding import TensorTable, decode, encode, stored
 from grapevine.script.recovery.references import BUFFERS, UNNAMED, Reference
-from grapevine.script.recovery.serialized import saved_buffers, tensor_ranges
+from grapevine.script.recovery.serialized import saved_buffers, tensor_ranges, update_checksums
 
 #: The fingerprints of a baseline cover about this many bytes. Those of the largest arrays consist of evenly spaced blocks.
 HASHED_BYTES, BLOCK_BYTES = 64 << 20, 1 << 14
@@ -142,6 +142,7 @@ def _write_tensors(own: Any, parts: Sequence[bytes]) -> Any:
     target = bytearray(own) if type(own) is bytes else own.getbuffer() if type(own) is io.BytesIO else own
     for place, part in zip(ranges, parts, strict=True):
         target[place] = part
+    update_checksums(target)
     return bytes(target) if type(own) is bytes else own
 
 
