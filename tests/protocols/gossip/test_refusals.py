@@ -86,7 +86,7 @@ def test_an_option_is_refused_with_each_choice_that_does_not_have_it(option: str
     choice_with_option, default = next((name, declared.default) for name, declared in own.fields.items())
     if isinstance(default, bool):
         set_to: object = not default
-    elif isinstance(default, int) or option in ("degree", "compress_ratio"):
+    elif isinstance(default, int) or option in ("degree", "compress_ratio", "clipped_gossip"):
         set_to = (default or 0) + 3
     else:
         set_to = 0.25
