@@ -12,7 +12,7 @@ from torch import Tensor
 
 from grapevine.channel.gossip import PRESENT, BaseSettings
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.daemon.gossip.gradient_screen import GradientScreen, measure
+from grapevine.daemon.gossip.gradient_screen import GradientScreen, Sizes, measure
 from grapevine.daemon.gossip.gradient_trainer import CommonOptimizer
 from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
 from grapevine.protocols.gossip.quarantine import PROBATION, WINDOW
@@ -164,3 +164,17 @@ def test_no_optimizer_gets_the_gradient_of_a_faulty_neighbor(neighbors: list[tup
         each.mix_([values[i]], [PRESENT], 1.0)
     assert values.tolist() == [[1]] * 3
     assert [each.screens.is_quarantined(i) for i, each in enumerate(peers)] == [True, False, False]
+
+
+def test_a_hard_batch_counts_in_a_run_that_starts_from_a_converged_model() -> None:
+    assert not GradientScreen().observe(0, {0: Sizes(1e-3, 32), 1: Sizes(1e-3, 32), 2: Sizes(3.0, 32)})
+
+
+def test_a_straggler_uses_no_gradient_that_it_could_not_compare() -> None:
+    faulty, slow = (NeighborGradients([1], FP32, reuses=True) for _ in range(2))
+    faulty.add([torch.tensor([255.0])], [PRESENT], 1.0)
+    slow.exchange(0, [0])
+    assert slow.receive(0, 0, 1 / 3, faulty.exchange(0, [1]).send[1])
+    slow.screen(0, 1, 3)
+    slow.mix_([own := torch.ones(1)], [PRESENT], 1.0)
+    assert own.item() == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from tempfile import TemporaryDirectory
 from typing import cast
 from unittest.mock import patch
 
@@ -14,6 +15,7 @@ import torch
 from grapevine.checkpoints.snapshot import unpack
 from grapevine.daemon.peer import Peer
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.quarantine import PROBATION
 from tests.daemon.rig import config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.virtual.cluster import VirtualCluster
@@ -88,3 +90,38 @@ async def test_a_jump_of_the_common_schedule_discards_nothing() -> None:
     async with running(task=f"{__name__}:Restarting", local_steps=2, straggler=("2=5x",)) as peers:
         await train(peers[0], 20)
         assert [peer.parts.trainer.samples.dropped for peer in peers] == [0] * len(peers)
+
+
+@in_virtual_time
+async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> None:
+    async with running(optimizer="adam", lr=0.01, local_steps=2, peers=3) as peers:
+        faulty, loss = peers[1], peers[1].task.loss
+        with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
+            await train(faulty, 5)
+        await train(faulty, PROBATION + 5)
+        healthy, returned = [unpack((await peer.snapshots.take()).numpy().tobytes()) for peer in peers[:2]]
+        assert not returned.is_quarantined
+        assert returned.optimizer["state"][0]["exp_avg_sq"].sum() < healthy.optimizer["state"][0]["exp_avg_sq"].sum()
+        assert (returned.model - healthy.model).norm() < 0.1 * healthy.model.norm()
+
+
+@in_virtual_time
+async def test_a_fast_faulty_peer_does_no_harm_before_the_first_batch_of_the_others() -> None:
+    async with running(algorithm="ring-all-reduce", peers=3, straggler=("0=60x", "2=60x")) as peers:
+        faulty, loss = peers[1], peers[1].task.loss
+        with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
+            await train(faulty, 3)
+            assert faulty.parts.trainer.samples.dropped > 0
+            assert peers[0].runner.master.params.norm() < torch.arange(1.0, NUM_INPUTS + 1).norm()
+
+
+@in_virtual_time
+async def test_a_resumed_run_knows_the_sizes_of_the_early_updates() -> None:
+    with TemporaryDirectory() as folder:
+        peaks = []
+        for rounds in (30, 2):
+            async with running(peers=3, checkpoint=folder) as peers:
+                await train(peers[0], rounds)
+                peaks.append([peer.runner.host.screening.history[0] for peer in peers])
+    assert peers[0].runner.master.rounds > 30
+    assert min(peaks[1]) >= min(peaks[0]) > 0

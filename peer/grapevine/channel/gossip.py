@@ -254,6 +254,7 @@ class MixedModel(NamedTuple):
         moments: With gradient all-reduce: the path of the common optimizer state after `applied`.
         has_drifted: Whether this peer ever had to copy a state because its weights diverged.
         frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
+        num_resets: How often this peer has returned from quarantine. Each time, the script resets the optimizers of its local steps.
     """
 
     opened: int = 0
@@ -275,6 +276,7 @@ class MixedModel(NamedTuple):
     moments: str = ""
     has_drifted: bool = False
     frozen_at: int = 0
+    num_resets: int = 0
 
 
 class MeanRequest(NamedTuple):

@@ -22,6 +22,7 @@ class ScriptOptimizer:
         format: How steps are counted. Format 1 counts all steps of each script, and is never migrated. Format 2 counts those of the
             smallest site, and is migrated to format 3, which counts those of the largest site.
         former_steps: The step count at the migration from format 2.
+        num_resets: How often `reset` was called.
     """
 
     def __init__(self, names: str) -> None:
@@ -29,6 +30,11 @@ class ScriptOptimizer:
         self.state: Tensor | None = None
         self.steps, self.began_at, self.reached = 0, time.time(), (0, 0)
         self.format, self.former_steps = 3, 0
+        self.num_resets = 0
+
+    def reset(self) -> None:
+        """Make the script discard the momentum and the moments of its optimizers after its next report."""
+        self.num_resets += 1
 
     def state_dict(self) -> dict[str, Any]:
         run = {"began at": self.began_at, "reached": [*self.reached], "format": self.format}

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer_parts import Parts
@@ -52,6 +53,7 @@ from grapevine.protocols.gossip.host import (
 )
 from grapevine.protocols.gossip.round import RoundReport, advance
 from grapevine.system.logs import event
+from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.trainer import Trainer
 from grapevine.transport.base import ExchangeKey
 
@@ -236,6 +238,10 @@ class RoundRunner:
 
     def revoke(self, num_samples: int, fate: str) -> None:
         self._trainer.revoke(num_samples, fate)
+
+    def reset_optimizer(self) -> None:
+        if isinstance(optimizer := self._trainer.local_optimizer, MasterOptimizer | ScriptOptimizer):
+            optimizer.reset()
 
     def typical_round_seconds(self) -> float:
         return self.totals.typical_round_seconds

@@ -138,6 +138,8 @@ class Snapshots:
         settings = {name: getattr(self._config, name) for name in SETTINGS}
         if self._control.coordination.members.own.is_quarantined:
             settings["quarantined"] = True
+        if any(sizes := self._runner.host.screening.history):
+            settings["update sizes"] = sizes
 
         def pack() -> Tensor:
             with self._runner.master.lock:
@@ -254,6 +256,8 @@ class Snapshots:
             self._parts.trainer.seek(snapshot.position)
         elif not self._parts.algorithm.has_rounds:  # the position of a peer with average speed
             self._parts.trainer.seek(snapshot.samples_clock // self._config.peers)
+        if same_algorithm and same_optimizer:
+            self._runner.host.screening.inherit(old.get("update sizes"))
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 

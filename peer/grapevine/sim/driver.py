@@ -245,6 +245,10 @@ class SimPeer:
     def revoke(self, num_samples: int, fate: str) -> None:
         self.device.accumulator.revoke(num_samples, fate)
 
+    def reset_optimizer(self) -> None:
+        if isinstance(optimizer := self.device.accumulator.local_optimizer, MasterOptimizer):
+            optimizer.reset()
+
     def typical_round_seconds(self) -> float:
         return self.totals.typical_round_seconds
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.training.flat import Layout
+from grapevine.training.optimizer_reset import reset_state
 from grapevine.training.task import Optimizer, Task
 
 
@@ -91,6 +92,11 @@ class MasterOptimizer:
                 param.grad = None  # the memory of the gradient is used again elsewhere
         if num_params < len(self._x):
             self._x[num_params:].add_(gradient[num_params:], alpha=-scale)
+
+    def reset(self) -> None:
+        """Discard the momentum and the moments."""
+        if not self.is_plain_sgd:
+            reset_state(self._optimizer)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict. Its tensors are not copies, so clone them before the next step."""

@@ -99,12 +99,12 @@ def test_models_that_begin_at_zero_are_accepted_after_one_refusal() -> None:
     assert [outliers.refusal(3, torch.zeros(D), moved) for _ in range(3)] == [OUTLIER, None, None]
 
 
-def test_a_difference_of_the_size_of_the_models_is_always_accepted() -> None:
+def test_a_difference_of_the_size_of_the_models_is_accepted_if_it_lasts() -> None:
     """After a peer has copied the model of its neighbour, both are nearly equal at first. So the next normal difference is much larger than
     usual."""
     outliers = used_to(0.001)
-    assert outliers.refusal(3, *at(3.9)) is None
-    assert outliers.refusal(3, *at(4.1)) == OUTLIER
+    assert outliers.refusal(3, *at(0.2)) is None
+    assert [outliers.refusal(3, *at(each)) for each in (0.3, 4.1, 3.9)] == [OUTLIER, OUTLIER, None]
 
 
 def test_a_second_vector_has_its_own_median() -> None:

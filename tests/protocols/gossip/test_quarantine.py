@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import pytest
+
 from grapevine.members.anomaly import Anomaly
 from grapevine.protocols.gossip.quarantine import PROBATION, STRIKES, WINDOW, Quarantine
 
@@ -45,3 +47,18 @@ def test_a_faulty_peer_does_not_set_the_limit_while_the_others_are_late() -> Non
     judge = Quarantine("update")
     observe(judge, 100, 0, 0)
     assert observe(judge, 100, 1, 1) == observe(judge, 100, 0, 0, rounds=WINDOW) == {0}
+
+
+def test_a_decaying_learning_rate_does_not_end_a_quarantine() -> None:
+    judge = Quarantine("update")
+    for rate in (0.99**step for step in range(600)):
+        assert observe(judge, 100 * rate, rate, rate) == {0}
+
+
+@pytest.mark.parametrize(("later", "named"), [(100, []), (1, [0])], ids=["common schedule", "fault"])
+def test_a_verdict_waits_until_the_others_have_reached_the_same_step(later: float, named: list[int]) -> None:
+    judge = Quarantine("update")
+    observe(judge, 1, 1, 1)
+    assert observe(judge, 100, 0, 0, rounds=STRIKES) == judge.observe(9, {0: 100, 1: 1, 2: 1}, behind=(1, 2)) == {0}
+    assert not judge.verdicts
+    assert [*observe(judge, 100, later, 0)] == [*judge.verdicts] == named

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from grapevine.members.anomaly import Anomaly
-from grapevine.protocols.gossip.quarantine import WINDOW, Quarantine
+from grapevine.protocols.gossip.quarantine import SMALL_GRADIENT, WINDOW, Quarantine
 
 #: Stands for an infinite size, which an all-reduce would refuse.
 NOT_FINITE: Final = 2.0**100
@@ -115,7 +115,7 @@ class GradientScreen:
             return math.inf
         factor = math.sqrt(sizes.weight / self._usual.weight) if 0 < sizes.weight < self._usual.weight else 1.0
         factor *= NOISE_WEIGHT if sizes.is_noise else 1.0
-        return max(factor * sizes.norm, min(sizes.norm, self._usual.norm))
+        return sizes.norm and max(factor * sizes.norm, min(sizes.norm, self._usual.norm), SMALL_GRADIENT)
 
 
 class Screens(dict[int, GradientScreen]):

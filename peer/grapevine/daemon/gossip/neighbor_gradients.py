@@ -117,6 +117,8 @@ class NeighborGradients:
             excluded |= screen.observe(round, dict.fromkeys([*self._seen_in, peer], Sizes()) | sizes)
             if num_peers > 2:  # a tie may be only local, and one huge gradient stalls Adam for thousands of steps
                 excluded |= {j for j, each in sizes.items() if screen.exceeds_limit(each)}
+        if num_peers > 2 and not any(each.detectors[0].reference for each in self.screens.values()):
+            excluded |= sent.keys() - {peer}  # no limit is known yet
         self._is_excluded = peer in excluded
         if excluded:
             self._received = [{j: each for j, each in slot.items() if j not in excluded} for slot in self._received]

@@ -204,8 +204,8 @@ class ScriptLink:
             last = last_step(self._num_left + 1, others)
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
-        work = self._divide(others)
-        return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
+        work, num_resets = self._divide(others), self._trainer.local_optimizer.num_resets
+        return reply._replace(share=self.share, work=work, averaged=self.end.averaged, num_resets=num_resets)
 
     def _publish_dissent(self) -> None:
         self._host.parts.algorithm.dissent = self._rates.dissent.anomaly
@@ -251,7 +251,10 @@ class ScriptLink:
 
     def _site_weight(self) -> float:
         limit = math.inf if self._host.parts.algorithm.sums_gradients else MAX_OWN_WEIGHT
-        return displacement_weight(self.progress, other_loops(self._host.control), limit, self._host.config.local_steps)
+        others, members = other_loops(self._host.control), self._host.control.coordination.members
+        healthy = {j: each for j, each in others.items() if not members.is_quarantined(j)}
+        dilution = (1 + len(others)) / (1 + len(healthy))  # the models of quarantined sites are averaged too
+        return dilution * displacement_weight(self.progress, healthy, limit / dilution, self._host.config.local_steps)
 
     async def _wait_for_round(self, before: int) -> int:
         """Wait for a round after `before`, and give the script its model. Return the trainer's `opened`, or 0 if the loop is over."""

@@ -32,6 +32,7 @@ class _Pending:
     Attributes:
         is_full: Whether they are all steps of the open round.
         weight: The largest weight of their reports.
+        rate: Their largest learning rate.
     """
 
     samples: int = 0
@@ -39,6 +40,7 @@ class _Pending:
     staleness: list[int] = field(default_factory=list)
     is_full: bool = False
     weight: float = 0.0
+    rate: float = 0.0
     reached: tuple[int, int] = (0, 0)
 
 
@@ -105,6 +107,7 @@ class ScriptTrainer:
             pending.samples += moved.samples
             pending.loss_sum += moved.loss * moved.samples
             pending.staleness += [max(self.opened + (not self.is_open) - moved.opened, 0)] * num_steps
+            pending.rate = max((pending.rate, *moved.rates))
             pending.is_full |= is_last
             pending.reached = moved.steps, moved.num_stepped
         else:
@@ -171,7 +174,7 @@ class ScriptTrainer:
         self._samples["applied"] += done.samples
         staleness = tuple(done.staleness)
         work = done.samples, len(staleness), done.loss_sum, staleness
-        return Accumulated(zeros(0), *work, reason, self._back, weight=done.weight or 1.0)
+        return Accumulated(zeros(0), *work, reason, self._back, weight=done.weight or 1.0, learning_rate=done.rate)
 
     def hold(self) -> bool:
         """Ask the script to report after its current step. Return whether a step is in progress."""

@@ -259,6 +259,7 @@ class Accumulated(NamedTuple):
         closed_at: When the trainer stopped, in seconds on the peer's clock.
         weight: The factor by which a script's `displacement` is already scaled for its share of the data.
         gradient_norm: With a task's local steps, the norm of the first step's gradient sum, divided by the batch size. Otherwise 0.
+        learning_rate: The largest learning rate with which a script has made the `displacement`. Otherwise 0.
     """
 
     grad_sum: Tensor
@@ -271,6 +272,7 @@ class Accumulated(NamedTuple):
     closed_at: float = 0.0
     weight: float = 1.0
     gradient_norm: float = 0.0
+    learning_rate: float = 0.0
 
     def without_samples(self) -> Accumulated:
         """Return the same report without the samples. Use it if they are in no update of the model."""

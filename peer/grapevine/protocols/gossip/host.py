@@ -146,6 +146,9 @@ class Driver(Protocol):
     def revoke(self, num_samples: int, fate: str) -> None:
         """Count samples that the trainer has returned as `dropped` or `abandoned`, because they are in no update of the model."""
 
+    def reset_optimizer(self) -> None:
+        """Discard the state of the optimizer that takes local steps, if there is one."""
+
     def typical_round_seconds(self) -> float: ...
 
     def update_view(self) -> None:
@@ -314,11 +317,7 @@ class RoundInterpreter:
                 break
             answer = yield from self._execute(step)
         self.gradients = None
-        coordination.publish_anomaly(self.screening.verdict or algorithm.dissent, self._now)
-        if (
-            healthy := algorithm.outliers.take_healthy_model(plan.peer, coordination.members.is_quarantined)
-        ) is not None:
-            yield Compute(partial(algorithm.continue_with, healthy))
+        yield from self._apply_verdict()
         self.carried.rounds_trained += step.accumulated.num_samples > 0
         if step.dropped:
             self._driver.revoke(step.dropped, "dropped")
@@ -432,6 +431,16 @@ class RoundInterpreter:
         if done.num_samples and self.screening.is_enabled:
             done = self.gradients = yield from self._screen(done)
         return done
+
+    def _apply_verdict(self) -> Actions[None]:
+        """Publish the verdict on this peer, and replace the state that a fault has damaged."""
+        algorithm, members = self._algorithm, self._coordination.members
+        was_quarantined = members.own.is_quarantined
+        self._coordination.publish_anomaly(self.screening.verdict or algorithm.dissent, self._now)
+        if was_quarantined and not members.own.is_quarantined and self.screening.is_enabled:
+            yield Compute(self._driver.reset_optimizer)
+        if (healthy := algorithm.outliers.take_healthy_model(self._plan.peer, members.is_quarantined)) is not None:
+            yield Compute(partial(algorithm.continue_with, healthy))
 
     def _screen(self, done: Accumulated) -> Actions[Accumulated]:
         """Return this peer's update, or an empty one if it must be withheld."""

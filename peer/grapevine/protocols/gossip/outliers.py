@@ -5,7 +5,8 @@ x_j counts only if
 
     ||x_i - x_j||  <=  MULTIPLE * (median of the last RECENT distances on this link)
 
-or if the distance is at most PLAUSIBLE times the smaller norm. Healthy models can be that far apart after a host was suspended.
+or if the distance is at most SMALL times the smaller norm. Healthy models can be PLAUSIBLE norms apart after a host was suspended. Such a
+distance is refused once, and counts if the next exchange confirms it.
 This check catches corrupt vectors. Faulty updates never enter a model (screening.py).
 
 On a new link there is no median yet. The smaller one of ||x_i|| and ||x_j|| is used instead. Some algorithms exchange a second vector, for
@@ -16,8 +17,8 @@ equal except for rounding, their distance is not used for the median, because it
 earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
 refusal, both ends add the weight of the edge to their own weight, and the mean of all models does not change.
 
-**Refusals never raise the limit.** A peer returns by copying the model of a neighbour that it keeps refusing. It does so only if it is the
-odd one out: it is quarantined, or at least two healthy neighbours refuse it and none accepts it.
+**Further refusals never raise the limit.** A peer returns by copying the model of a neighbour that it keeps refusing. It does so only if
+it is the odd one out: it is quarantined, or at least two healthy neighbours refuse it and none accepts it.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from grapevine.wire.compression import pieces
 
 MULTIPLE: Final = 16.0
 RECENT: Final = 5
+SMALL: Final = 0.25
 PLAUSIBLE: Final = 4.0
 #: A peer copies a model only after this many refusals.
 PATIENCE: Final = 3
@@ -148,7 +150,7 @@ class Outliers:
 def _is_far(distance: float, size: float, history: _History) -> bool:
     """Return whether a distance is much greater than usual for vectors of this norm, and store it for later decisions."""
     usual = median_low(history.recent) if history.recent else size
-    is_far = distance > max(MULTIPLE * usual, PLAUSIBLE * size)
+    is_far = distance > max(MULTIPLE * usual, (PLAUSIBLE if history.was_refused else SMALL) * size)
     if not (is_far and usual):  # if the usual distance is 0, the first other one replaces it
         history.recent.append(distance)
     return is_far

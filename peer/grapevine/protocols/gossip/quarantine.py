@@ -4,14 +4,17 @@ With non-IID data, a healthy contribution can be 30 times the median of its roun
 rounds. Near convergence, one hard sample exceeds that too, so a size that was usual earlier in the run is never an outlier.
 
 A minority can't raise a median. So the limit does not grow, however long a fault lasts.
+
+A schedule can raise the sizes of all peers, and the fastest peer gets there first. So its outliers are left out at once, but a verdict
+waits until the others have reached the same point.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
@@ -25,6 +28,8 @@ PEAK_MULTIPLE: Final = 4.0
 STRIKES: Final = 3
 #: A peer is cleared after this many normal contributions in a row. With small batches, a faulty peer has some harmless ones.
 PROBATION: Final = 20
+#: A smaller gradient norm counts as this one. If a run starts from a converged model, no earlier size explains its hard batches.
+SMALL_GRADIENT: Final = 0.5
 
 
 @dataclass(slots=True)
@@ -32,6 +37,7 @@ class _Suspect:
     since: int
     strikes: int = 0
     num_normal: int = 0
+    compared: set[int] = field(default_factory=set)  # the peers that have contributed since its first outlier
 
 
 class Quarantine:
@@ -60,7 +66,7 @@ class Quarantine:
     @property
     def limit(self) -> float:
         """The size above which a contribution is an outlier."""
-        return max(MULTIPLE * self.reference, PEAK_MULTIPLE * self._peak) or math.inf
+        return max(MULTIPLE * self.reference, PEAK_MULTIPLE * self._peak) if self.reference else math.inf
 
     def is_suspect(self, peer: int) -> bool:
         return peer in self._suspects
@@ -68,11 +74,12 @@ class Quarantine:
     def is_quarantined(self, peer: int) -> bool:
         return peer in self.verdicts and self.verdicts[peer].is_quarantined
 
-    def observe(self, round: int, sizes: Mapping[int, float]) -> set[int]:
+    def observe(self, round: int, sizes: Mapping[int, float], behind: Collection[int] = ()) -> set[int]:
         """Update the verdicts, and return the peers whose contributions must be left out of this round.
 
         Args:
             sizes: The norm of the contribution of each live peer, also of those in quarantine; 0 if it has none in this round.
+            behind: The peers whose sizes are from an earlier point of the training than the outliers.
         """
         sizes = {peer: math.inf if math.isnan(size) else size for peer, size in sizes.items()}
         latest = self._latest = {j: known for j, size in sizes.items() if (known := size or self._latest.get(j))}
@@ -87,16 +94,22 @@ class Quarantine:
         # A peer that has not contributed yet may still break a tie, but some never do.
         num_voters = len(sizes) if len(self._medians) < WINDOW else len(latest)
         is_tied = bool(normal) and 2 * (len(latest) - len(normal)) >= num_voters
-        excluded = set()
+        # A decaying learning rate brings even faulty updates below the peak.
+        limit_to_return = MULTIPLE * self.reference if self.reason == "update" else limit
+        excluded, current = set(), {j for j in normal if sizes[j] and j not in behind}
+        for suspect in self._suspects.values():
+            suspect.compared |= current
         for peer, size in sizes.items():
             if size >= limit:
                 is_disputed = is_tied and size < math.inf and not self.is_quarantined(peer)
                 if not is_disputed:
                     excluded.add(peer)
                 if has_majority or is_tied:
-                    self._strike(peer, round, size, tuple(normal[:MAX_OPPONENTS]) if is_disputed else ())
-            elif size and (suspect := self._suspects.get(peer)):
-                suspect.num_normal += 1
+                    self._suspects.setdefault(peer, _Suspect(round, compared={*current}))
+                    self._strike(peer, size, normal, is_disputed=is_disputed)
+            elif size and peer in self._suspects:
+                suspect, is_normal = self._suspects[peer], size < limit_to_return or peer not in self.verdicts
+                suspect.num_normal = suspect.num_normal + 1 if is_normal else 0
                 if suspect.num_normal >= PROBATION:
                     self.clear(peer)
         return excluded | set(filter(self.is_quarantined, sizes))
@@ -116,11 +129,13 @@ class Quarantine:
         self._suspects.pop(peer, None)
         self.verdicts.pop(peer, None)
 
-    def _strike(self, peer: int, round: int, size: float, opponents: tuple[int, ...]) -> None:
-        suspect = self._suspects.setdefault(peer, _Suspect(round))
+    def _strike(self, peer: int, size: float, normal: list[int], *, is_disputed: bool) -> None:
+        suspect, opponents = self._suspects[peer], tuple(normal[:MAX_OPPONENTS]) if is_disputed else ()
         suspect.num_normal = 0
         suspect.strikes += STRIKES if STRIKES * self.limit <= size < math.inf else 1
         before = self.verdicts.get(peer)
-        if suspect.strikes >= STRIKES and (before is None or (before.opponents and not opponents)):
+        is_compared = 2 * len(suspect.compared.intersection(normal)) >= len(normal)
+        needed = STRIKES if is_compared else STRIKES * WINDOW  # the others may never get there
+        if suspect.strikes >= needed and (before is None or (before.opponents and not opponents)):
             reason, ratio = (self.reason, size / self.reference) if size < math.inf else ("nonfinite", 0.0)
             self.verdicts[peer] = Anomaly(peer, reason, ratio, suspect.since, opponents)

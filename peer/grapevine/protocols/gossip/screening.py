@@ -2,7 +2,8 @@
 
 A peer publishes the size of its recent updates, and compares each new one with those of some other peers, its witnesses (quarantine.py).
 It withholds an outlier, and in quarantine all updates. To the algorithm, it is then a straggler without samples. So the peers need no
-agreement, the graph stays connected, and the peer's model remains an average of healthy ones.
+agreement, the graph stays connected, and the peer's model remains an average of healthy ones. An optimizer that takes local
+steps has seen the faulty gradients, so it is reset when the peer returns.
 
 Parameters and buffers have separate sizes, because BatchNorm hides unnormalized inputs from the gradients. So do the gradients of a
 task's local steps, because Adam hides their scale from the update.
@@ -23,14 +24,16 @@ from grapevine.members.records import State
 from grapevine.protocols.gossip.algorithm import Algorithm
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.protocols.gossip.effects import Accumulated
-from grapevine.protocols.gossip.quarantine import MULTIPLE, WINDOW, Quarantine
+from grapevine.protocols.gossip.quarantine import MULTIPLE, SMALL_GRADIENT, WINDOW, Quarantine
 
 MAX_WITNESSES: Final = 8
 #: A peer publishes its sizes again when one has changed by this factor.
 CHANGE: Final = 1.5
 #: Smaller changes of the model, relative to its norm, count as this size. At the start of a warm-up, their ratios mean nothing.
 NEGLIGIBLE: Final = 1e-4
-#: A first update of up to this fraction of the model's norm does not wait for the witnesses.
+#: Likewise for the buffers, which may be frozen at first.
+NEGLIGIBLE_FOR_BUFFERS: Final = 1e-2
+#: Until the sizes of the witnesses are known, only an update of up to this fraction of the model's norm is used.
 HARMLESS: Final = 0.25
 #: The norm of a sum of n gradients or steps grows between sqrt(n), if they are noise, and n. Sizes are divided by this power of n.
 GROWTH: Final = 0.75
@@ -47,6 +50,16 @@ class Witnesses:
 
     def sizes(self) -> dict[int, Sizes]:
         return {j: member.update_sizes for j in self._peers() if (member := self._coordination.members.get(j))}
+
+    @property
+    def own_steps(self) -> int:
+        """How many steps this peer's script has taken; 0 for a task."""
+        return self._coordination.members.own.loop.steps
+
+    def behind(self, steps: int) -> list[int]:
+        """Return the witnesses whose scripts have not published the size of a batch after this many steps."""
+        loops = {j: member.loop for j in self._peers() if (member := self._coordination.members.get(j))}
+        return [j for j, loop in loops.items() if loop.steps < steps + loop.stride]
 
     def publish(self, sizes: Sizes, now: float, *, at_once: bool) -> None:
         self._coordination.publish_sizes(sizes, now, is_urgent=at_once and not self._are_neighbors())
@@ -75,7 +88,9 @@ class Screening:
         self._published: Sizes = (0.0, 0.0, 0.0)
         self._peaks = self._published
         self._norms: Sizes = ()  # of the model's parameters and buffers at the first update
-        self._is_first_and_large = self._was_outlier = False
+        self._early_and_large: list[int] = []
+        self._was_outlier = False
+        self._outlier_steps = 0  # the script's steps when the outliers began; 0 if they began with its first update
 
     @property
     def verdict(self) -> Anomaly | None:
@@ -85,23 +100,45 @@ class Screening:
         verdicts = [each for each in (self._algorithm.anomaly, update, buffers, gradient) if each is not None]
         return max(verdicts, key=lambda each: each.is_quarantined, default=None)
 
+    @property
+    def history(self) -> list[float]:
+        """The largest usual sizes of the run. Without them, a late or resumed peer would know only those of a converged model."""
+        return [judge.history[1] for judge in self._judges]
+
+    def inherit(self, history: object) -> None:
+        """Adopt the valid entries of the `history` in a snapshot."""
+        for judge, peak in zip(self._judges, history if isinstance(history, list) else (), strict=False):
+            if isinstance(peak, float) and 0 < peak < math.inf:
+                judge.inherit(0.0, peak)
+
     def measure(self, done: Accumulated) -> None:
-        """Compute the sizes of an update with samples, as if it had one full batch."""
-        state, is_first = self._state, not self._norms
+        """Record the sizes of an update with samples."""
+        sizes, self._early_and_large = self._sizes_of(done)
+        self._recent.append(sizes)
+
+    def _sizes_of(self, done: Accumulated) -> tuple[Sizes, list[int]]:
+        """Return the sizes of an update as if it had one full batch, and the kinds of sizes that are large and have no limit yet."""
+        state = self._state
         norms = self._norms = self._norms or self._norms_of(state.params)
         batches = done.num_chunks if state.has_script else done.num_samples / state.batch_size
         if done.displacement is None:
             params, buffers = (norm / state.batch_size / batches**GROWTH for norm in self._norms_of(done.grad_sum))
             # Adam takes a small step with a huge gradient, but its state does not recover.
-            harm, params = params * max(state.base_learning_rate, 0.1), params * self._learning_rate()
+            harm, params = (
+                params * max(state.base_learning_rate, 0.1),
+                max(params, SMALL_GRADIENT) * self._learning_rate(),
+            )
         else:
             divisor = done.weight * max(batches**GROWTH, math.sqrt(batches))  # Adam's step is full after any batch
             harm, buffers = self._norms_of(done.displacement)
-            params, buffers = max(harm / divisor, NEGLIGIBLE * norms[0]), buffers / divisor
-        self._is_first_and_large = is_first and (harm > HARMLESS * norms[0] or buffers > norms[1])
-        gradient = done.gradient_norm / min(batches, 1.0) ** GROWTH
-        # Variances grow with the square of the inputs.
-        self._recent.append((params, math.sqrt(max(buffers, NEGLIGIBLE * norms[1])), gradient))
+            rate = done.learning_rate if state.has_script else state.base_learning_rate
+            params, buffers = max(harm / divisor, NEGLIGIBLE * norms[0], SMALL_GRADIENT * rate), buffers / divisor
+        gradient = done.gradient_norm and max(done.gradient_norm / min(batches, 1.0) ** GROWTH, SMALL_GRADIENT)
+        are_large = (harm > HARMLESS * norms[0], buffers > norms[1]) if len(self._recent) < WINDOW else ()
+        early = [kind for kind, is_large in enumerate(are_large) if is_large and not self._judges[kind].reference]
+        if buffers or self._recent:  # the first forward pass of a script precedes its first round
+            buffers = max(buffers, NEGLIGIBLE_FOR_BUFFERS * norms[1])
+        return (params, math.sqrt(buffers), gradient), early  # variances grow with the square of the inputs
 
     def publish(self, now: float) -> None:
         """Publish the largest recent sizes. Only a new peak can't wait for the next heartbeat, and a run has few of them."""
@@ -115,25 +152,30 @@ class Screening:
     def is_in_doubt(self) -> bool:
         """Return whether to wait for newer sizes of the witnesses: at the start, or if a schedule may have raised all of them."""
         own = self._recent[-1]
-        large = [kind for kind, judge in enumerate(self._judges) if own[kind] >= judge.limit]
-        if self._was_outlier or not (large or self._is_first_and_large):
-            return False
-        others = self.witnesses.sizes()
-        known = [own, *filter(None, others.values())]
-        if self._is_first_and_large:
-            return len(others) > 1 and 2 * len(known) <= len(others) + 1
-        return any(own[kind] >= MULTIPLE * median_low(each[kind] for each in known) for kind in large)
+        kinds = [kind for kind, judge in enumerate(self._judges) if not judge.reference or own[kind] >= judge.limit]
+        for kind in (kind for kind in kinds if own[kind] and not self._was_outlier):
+            others = self.witnesses.sizes().values()
+            known = [each[kind] for each in (own, *others) if each and each[kind]]
+            is_unknown = len(others) > 1 and 2 * len(known) <= len(others) + 1
+            if (is_unknown and kind in self._early_and_large) or own[kind] >= MULTIPLE * median_low(known):
+                return True
+        return False
 
     def admits(self, round: int) -> bool:
         """Update the verdict, and return whether the algorithm may use the update."""
         peer, own, others = self._state.peer, self._recent[-1], self.witnesses.sizes()
+        if not self._was_outlier and len(self._recent) > 1:
+            self._outlier_steps = self.witnesses.own_steps
+        behind = self.witnesses.behind(self._outlier_steps + self._state.local_steps) if self._outlier_steps else ()
         is_admitted = True
         for kind, judge in enumerate(self._judges):
             if judge.is_quarantined(peer) or (others and own[kind]):
                 sizes = {j: each[kind] if each else 0.0 for j, each in others.items()}
-                is_admitted &= peer not in judge.observe(round, {**sizes, peer: own[kind]})
+                is_admitted &= peer not in judge.observe(round, {**sizes, peer: own[kind]}, behind)
                 for j in others:  # each judges itself
                     judge.clear(j)
+        if len(others) > 1 and not all(self._judges[kind].reference for kind in self._early_and_large):
+            is_admitted = False
         self._was_outlier = any(judge.is_suspect(peer) for judge in self._judges) or not is_admitted
         return is_admitted and not ((verdict := self.verdict) and verdict.is_quarantined)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -22,6 +23,7 @@ from grapevine.script.gossip.model_vector import are_equal
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import own_state, packed
 from grapevine.script.step_gradients.gradient_vector import GradientVector
+from grapevine.training.optimizer_reset import reset_state
 
 #: Reports within a round take at most this fraction of the time.
 REPORTING: Final = 0.04
@@ -40,6 +42,7 @@ class OwnSteps(Participant):
     def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
         super().__init__(*parts)
         self.slots, self._report_seconds = slots, 0.0
+        self._num_resets = WeakKeyDictionary[Optimizer, int]()
         self._has_moved = False  # since the last report
         self._is_stale = False  # whether the model is stale because the loop skipped steps
         self._sample: list[Tensor] = []  # of the weights after the last step, if the vector lacks them
@@ -97,6 +100,12 @@ class OwnSteps(Participant):
             if self.ask(MixGradient(self.mixed.opened, weight, is_first=not self.count.key[1])) is not None:
                 present = self.slots.read_gradient(gradient)
         return AllReduceResult(weight, present, True, self._settings(optimizer, own)[0])
+
+    def before_step(self, optimizer: Optimizer, samples: float) -> bool:
+        if self._num_resets.setdefault(optimizer, self.mixed.num_resets) < self.mixed.num_resets:
+            self._num_resets[optimizer] = self.mixed.num_resets
+            reset_state(optimizer)
+        return super().before_step(optimizer, samples)
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips
