@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, kl_div, mse_loss
 
 from grapevine.script.step_gradients.hooks import Gradients
-from grapevine.script.step_gradients.losses import AMBIGUOUS, COMPARING, DENOMINATORS, MIXED, PADDED
+from grapevine.script.step_gradients.losses import AMBIGUOUS, COMPARING, DENOMINATORS, MIXED, PADDED, STATISTIC
 from tests.script.shared_batches.simulated_shards import BATCH, CLASSES, EVEN, UNEVEN, Batch, Loss, compare
 
 ROUNDING = 1e-4
@@ -53,6 +53,12 @@ def smoothed(b: Batch) -> Tensor:
 
 def contrastive(b: Batch) -> Tensor:
     return cross_entropy(b.out @ b.target.T, torch.arange(b.n))
+
+
+def deep(values: Tensor) -> Tensor:
+    for _ in range(320):
+        values = values.clone()
+    return values.square().mean()
 
 
 class FusedSum(torch.autograd.Function):
@@ -134,6 +140,8 @@ REPORTED: dict[str, tuple[Loss, str]] = {
     "late contrastive term": (lambda b: errors(b).mean() + (contrastive(b) if b.step > 4 else 0), COMPARING),
     "covariance": (lambda b: (b.out.T @ b.out / b.n).square().mean(), COMPARING),
     "centered": (lambda b: (b.out - b.out.mean(0)).square().mean(), COMPARING),
+    "centered in an early layer": (lambda b: deep(b.out - b.out.mean(0)), COMPARING),
+    "pairs in an early layer": (lambda b: deep((b.out[:, None] - b.out).abs().sum(1)), COMPARING),
     "hard examples": (lambda b: errors(b).flatten().topk(2 * b.n).values.mean(), COMPARING),
     "risk sets": (lambda b: (b.out.logcumsumexp(0) - b.out).mean(), COMPARING),
     "tokens and samples": (lambda b: flat(b) + errors(b).mean(), DENOMINATORS),
@@ -151,6 +159,43 @@ REPORTED: dict[str, tuple[Loss, str]] = {
     "normalized by itself": (lambda b: errors(b).mean() / errors(b).mean().detach(), AS_MEAN),
     "softmax weights": (lambda b: (errors(b)[:, 0] * b.target[:, 0].softmax(0)).sum(), AS_MEAN),
 }
+#: For each statistic of the batch without a gradient: a loss that uses it, and a similar one that is exact.
+STATISTICS: dict[str, tuple[Loss, Loss]] = {
+    "advantages": (
+        lambda b: (b.out[:, 0] * (b.target[:, 0] - b.target[:, 0].mean())).mean(),
+        lambda b: (b.out[:, 0] * b.target[:, 0].sign()).mean(),
+    ),
+    "targets": (
+        lambda b: mse_loss(b.out, b.target - b.target.mean(0)),
+        lambda b: mse_loss(b.out, b.target - b.target.mean(1, keepdim=True)),
+    ),
+    "sample weights": (
+        lambda b: (b.target.exp() / b.target.exp().mean() * errors(b)).sum(),
+        lambda b: (b.target.exp() * errors(b)).sum(),
+    ),
+    "class weights": (
+        lambda b: cross_entropy(b.out, b.label, 1 / (1 + b.label.bincount(minlength=CLASSES))),
+        EXACT["class weights"],
+    ),
+    "positive weight": (
+        lambda b: binary_cross_entropy_with_logits(b.out, b.target.sigmoid(), pos_weight=b.target.sigmoid().mean()),
+        lambda b: binary_cross_entropy_with_logits(b.out, b.target.sigmoid(), pos_weight=b.target.sigmoid()),
+    ),
+    "scale": (
+        lambda b: cross_entropy(b.out / b.out.detach().std(), b.label),
+        lambda b: cross_entropy(b.out / 0.9**b.step, b.label),
+    ),
+    "mined negatives": (
+        lambda b: (b.out * b.out[(b.target @ b.target.T).argmin(1)]).mean(),
+        lambda b: errors(b)[b.label.argsort()].mean(),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", STATISTICS)
+def test_a_statistic_of_the_batch_is_reported(name: str) -> None:
+    results = [compare(loss, EVEN + EVEN[2:]) for loss in STATISTICS[name]]
+    assert [(error < ROUNDING, warnings) for error, warnings in results] == [(False, {STATISTIC}), (True, set())]
 
 
 @pytest.mark.parametrize("name", EXACT)
@@ -185,7 +230,8 @@ def test_accumulation_is_exact(name: str) -> None:
 
 
 def test_accumulated_means_over_tokens_are_reported() -> None:
-    assert compare(flat, EVEN, accumulation=2)[1] == {DENOMINATORS}
+    error, warnings = compare(flat, EVEN, accumulation=2)
+    assert (error > 0.01, warnings) == (True, {DENOMINATORS})
 
 
 def test_without_a_full_batch_only_unproven_losses_are_reported() -> None:

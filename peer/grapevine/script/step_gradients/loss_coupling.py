@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 from grapevine.script.step_gradients.loss_terms import Shape, inputs_of, reduced_lengths, shape_of
 from grapevine.system.torch_internals import SAVED_REDUCTION
 
-MAX_NODES: Final = 300
+#: All operations up to this depth are compared. Below it, only those that reduce or mix values are, because reading shapes is slow.
+NEAR: Final = 16
 #: Graphs are compared for this many forms of a loss, and at this many batch sizes for each.
 MAX_FORMS, MAX_SIZES = 16, 3
 PAIRING: Final = ("MmB", "Cdist", "EuclideanDist")
@@ -24,6 +25,7 @@ REDUCING: Final = (
 )
 #: Operations that mix the values along one dimension, and keep that dimension.
 MIXING: Final = ("Softmax", "LogSoftmax", "Sort", "Topk", "Cumsum", "Logcumsumexp")
+COMBINING_SAMPLES: Final = (*PAIRING, *REDUCING, *MIXING, "Pdist")
 
 
 class Operation(NamedTuple):
@@ -40,18 +42,19 @@ Graph = dict[tuple[str, int], list[Operation]]
 
 
 def read_graph(roots: list[Any]) -> Graph:
-    """Return the last operations that lead to these autograd nodes."""
+    """Return the operations that lead to these autograd nodes."""
     graph: Graph = defaultdict(list)
     level, seen, depth = [*dict.fromkeys(roots)], set(roots), 0
-    while level and len(seen) < MAX_NODES:
+    while level:
         below = []
         for node in level:
-            if inputs := inputs_of(node):
-                name, operand = node.name(), inputs[0][1]
+            name = node.name()
+            below += [each for each, _ in node.next_functions if each is not None and each not in seen]
+            if (depth < NEAR or name.startswith(COMBINING_SAMPLES)) and (inputs := inputs_of(node)):
+                operand = inputs[0][1]
                 is_reducing = name.startswith(REDUCING) or bool(getattr(node, SAVED_REDUCTION, 0))
                 mixed = reduced_lengths(node, operand) if name.startswith(MIXING) else ()
                 graph[name, depth].append(Operation(shape_of(node), operand, is_reducing, mixed))
-                below += [each for each, _ in inputs if each not in seen]
         level, depth = [*dict.fromkeys(below)], depth + 1
         seen.update(level)
     return graph
@@ -87,7 +90,8 @@ class CouplingCheck:
             )
             self.is_coupled |= any(_couples(new, old, size / other_size) for each in pairs for new, old in each)
         if is_sharded and not graphs and size > 1:  # this loss may never get another batch size
-            results = (each.result for (name, _), new in graph.items() if name.startswith(PAIRING) for each in new)
+            products = (new for (name, depth), new in graph.items() if depth < NEAR and name.startswith(PAIRING))
+            results = (each.result for new in products for each in new)
             self.is_coupled |= any(shape in ((size, size), (2 * size, 2 * size)) for shape in results)
         self.is_coupled |= any(name.startswith("Pdist") for name, _ in graph)
         graphs[size] = graph
@@ -102,6 +106,8 @@ def _couples(new: Operation, old: Operation, ratio: float) -> bool:
     if new.is_reducing and new.result == old.result and new.operand != old.operand:
         return True
     if num_batch_dims(new.mixed, old.mixed) and num_batch_dims(new.operand, old.operand) == 1:
+        return True
+    if new.is_reducing and num_batch_dims(new.operand[:2], old.operand) == 2 and new.operand[0] == new.operand[1]:
         return True
     if num_batch_dims(new.result[:2], old.result) < 2:
         return False

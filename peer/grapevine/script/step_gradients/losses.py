@@ -23,6 +23,7 @@ from torch.amp.grad_scaler import GradScaler
 from grapevine.script.patching import Method, patched
 from grapevine.script.step_gradients.loss_coupling import CouplingCheck, Graph, read_graph
 from grapevine.script.step_gradients.loss_reduction import Problem, Reduction, ReductionInference
+from grapevine.script.step_gradients.loss_statistics import Constant, StatisticsCheck, read_constants
 from grapevine.script.step_gradients.loss_terms import MAX_OPERATIONS, Term, terms_of
 from grapevine.system.torch_internals import NOT_INLINED, backward_pass_id, is_view
 
@@ -37,6 +38,10 @@ AMBIGUOUS: Final = (
 COMPARING: Final = (
     "the loss compares the samples of a batch with each other, or is a nonlinear function of their sum, but each peer has only a shard "
     "of the batch, so the result differs from that of one machine; use --whole-batches"
+)
+STATISTIC: Final = (
+    "the loss seems to use a statistic of its batch, such as normalized advantages, class frequencies or mined samples. Each peer computes "
+    "it from its shard, so the result differs from that of one machine; use --whole-batches"
 )
 DENOMINATORS: Final = (
     "the terms or micro-batches of the loss average over different numbers of tokens or targets, and each peer counts only those of its "
@@ -75,7 +80,7 @@ class _History:
     """What the earlier steps of one optimizer have shown."""
 
     def __init__(self) -> None:
-        self.inference, self.coupling = ReductionInference(), CouplingCheck()
+        self.inference, self.coupling, self.statistics = ReductionInference(), CouplingCheck(), StatisticsCheck()
         self.was_sum: bool | None = None  # in the first sharded step
         self.problems: list[set[Problem]] = []  # of the last sharded steps
         self.earlier_problems: set[Problem] = set()
@@ -110,6 +115,8 @@ class Losses:
         self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
         self._terms: list[list[Term]] = []
         self._graphs: list[Graph] = []
+        self._constants: list[Constant] = []
+        self._constant_steps = 0  # for how many more steps they are read
         self._histories: dict[int, _History] = defaultdict(_History)  # by the optimizer
         self._waiting = {self._histories[0]: MAX_WAIT}  # those that need graphs, with the steps that they still wait
         self._last: Weighting | None = None
@@ -128,8 +135,9 @@ class Losses:
             optimizer: The optimizer's index.
             parameters: Those whose gradients the caller weights.
         """
-        values, losses, graphs = self._values, self._terms, self._graphs
-        self._values, self._terms, self._graphs = [], [], []
+        values, losses, graphs, constants = self._values, self._terms, self._graphs, self._constants
+        self._values, self._terms, self._graphs, self._constants = [], [], [], []
+        self._constant_steps -= 1
         if not values and self._last is not None and optimizer not in self._stepped:
             # One backward pass can serve several optimizers. A wrapper shares its parameters with the inner optimizer.
             weighted = {id(each) for group in self._weighted for each in group}
@@ -138,7 +146,7 @@ class Losses:
         self._last, self._weighted, self._stepped = Weighting(), [parameters], set()
         if samples and (losses or not (values or self.is_idle)):
             self._last = self._weigh(
-                self._histories[optimizer], losses or [[Term()]], graphs, samples, whole or samples
+                self._histories[optimizer], losses or [[Term()]], graphs, constants, samples, whole or samples
             )
         known = [value for value in values if value is not None]
         return known if len(known) == len(values) else [], self._last
@@ -152,7 +160,13 @@ class Losses:
         self._waiting[self._histories[optimizer]] = MAX_WAIT
 
     def _weigh(
-        self, history: _History, losses: list[list[Term]], graphs: list[Graph], samples: float, whole: float
+        self,
+        history: _History,
+        losses: list[list[Term]],
+        graphs: list[Graph],
+        constants: list[Constant],
+        samples: float,
+        whole: float,
     ) -> Weighting:
         num_batches = self.num_batches() or len(losses)
         inferred = history.inference.infer(losses, samples, num_batches)
@@ -164,6 +178,9 @@ class Losses:
             if history.coupling.needs_graph:
                 self._waiting[history] = MAX_WAIT
         if samples < whole:
+            if history.statistics.needs_constants:
+                history.statistics.record(constants, samples / num_batches)
+                self._constant_steps = MAX_WAIT
             self._check(inferred, history)
         if inferred.is_sum if self.declared_reduction is None else self.declared_reduction == "sum":
             return Weighting(factor=whole / samples)
@@ -181,6 +198,8 @@ class Losses:
         if history.coupling.is_coupled:
             self._warn_once(COMPARING)
             return
+        if history.statistics.is_found:
+            self._warn_once(STATISTIC)
         history.problems = [*history.problems[1 - LASTING_STEPS :], inferred.problems]
         lasting = set.intersection(*history.problems) if len(history.problems) == LASTING_STEPS else set()
         lasting |= inferred.problems & {Problem.MIXED, Problem.OPAQUE} & history.earlier_problems
@@ -232,7 +251,9 @@ class Losses:
                 found.append((start, []))
             else:
                 found += terms_of(part, start if gradient is None else start.multiplied(gradient.detach()))
-        self._terms.append([term for term, _ in found])
+                if self._constant_steps > 0 and len(self._terms) < MAX_GRAPHS:
+                    self._constants += read_constants(part, len(self._terms))
+        self._terms.append(_without_repeated_penalties([term for term, _ in found]))
         if self._waiting and len(self._graphs) < MAX_GRAPHS:
             self._graphs.append(read_graph([node for term, nodes in found if not term.is_penalty for node in nodes]))
 
@@ -243,6 +264,12 @@ class Losses:
             return self._scaled[0]
 
         return new
+
+
+def _without_repeated_penalties(terms: list[Term]) -> list[Term]:
+    """Keep one penalty of each form. A weight decay in the loss has one for each parameter."""
+    others = [term for term in terms if not term.is_penalty]
+    return [*others, *{term.form: term for term in terms if term.is_penalty}.values()] if others else terms
 
 
 def _is_scalar(loss: Any) -> bool:
