@@ -24,7 +24,7 @@ CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 #: These and the suffixes of exported models.
 MODELS: Final = (*CHECKPOINTS, ".pt2", ".onnx", ".ts", ".jit", ".torchscript")
 #: The script may also write into the folder of `--checkpoint`. So Grapevine's files there must have this prefix, or be in these folders.
-OWN_NAMES: Final = re.compile(r"script-.*|(peer|phase)-\d+")
+OWN_NAMES: Final = re.compile(r"script-.*|(peer|phase|before-round)-\d+(-old-\d+)?")
 #: Each entry of these folders belongs to another program.
 COMMON_NAMES: Final = (".cache", ".local", "share", "shm")
 MAX_CLAIMED: Final = 10_000
