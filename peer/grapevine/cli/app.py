@@ -33,7 +33,7 @@ from grapevine.cli.short_help import RunCommand
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, Config
-from grapevine.security.keyring import Keyring, find_keyring, keyrings_for
+from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for, keyrings_of_runs
 from grapevine.security.secret import create_secret, new_secret
 from grapevine.system.event_loop import Background, run_loop
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -286,7 +286,8 @@ def forward(
     from grapevine.cli.forward import forward
 
     check_address(listen, "--listen")
-    run_loop(forward(listen, _keyrings(listen, secret_file, certificates)[0]))
+    check_address(listen)
+    run_loop(forward(listen, keyrings_for(listen, find_keyring(certificates, secret_file, os.environ))[0]))
 
 
 @app.command()
@@ -313,7 +314,9 @@ def plan(
 def _keyrings(address: str, secret_file: Path | None, certificates: Path | None) -> list[Keyring]:
     """Return the secrets or certificates that the peer at this address may accept. Raise ConfigError."""
     check_address(address)
-    return keyrings_for(address, find_keyring(certificates, secret_file, os.environ))
+    chosen = find_keyring(certificates, secret_file, os.environ)
+    launched = [] if chosen or is_local(address) else keyrings_of_runs()
+    return launched or keyrings_for(address, chosen)
 
 
 @app.command()

@@ -25,7 +25,7 @@ from grapevine.launch.ssh.launcher import launch_on_hosts
 from grapevine.options.config import flag
 from grapevine.options.request import SLOTS
 from grapevine.options.scripts import ScriptOptions
-from grapevine.security.keyring import find_keyring, new_keyring
+from grapevine.security.keyring import find_keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
 
@@ -181,7 +181,8 @@ def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str
     if given["install"] or given["requirements"]:
         job.install = make_plan(given["requirements"] and Path(given["requirements"]), job.variables)
     # Not uvloop: it starts ssh with `fork`, and the fork handlers of a running gRPC forwarder sometimes abort the child.
-    return asyncio.run(launch_on_hosts(job))
+    with shared_with_user(keyring):
+        return asyncio.run(launch_on_hosts(job))
 
 
 def passed_on(given: Mapping[str, object]) -> Iterator[str]:

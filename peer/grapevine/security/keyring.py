@@ -2,8 +2,8 @@
 
 They come from the first of these sources that the user has set: `--certificates`, `--secret-file`, the variable GRAPEVINE_SECRET. If the
 user has set none of them, and all peers run on the local host, Grapevine keeps a secret in a private file of the user. All peers that were
-started with `grapevine peer` share one permanent file. Each run of `grapevine up` has its own file, and deletes it at its end. With these
-files, the commands `status` and `top` of the same user can connect to the peers.
+started with `grapevine peer` share one permanent file. Each run of `grapevine up` or `run --hosts` has its own file, and deletes it at its
+end. With these files, the commands `status`, `top` and `evict` of the same user can connect to the peers.
 
 There is no option for the secret itself, because other users of the host can read command lines.
 """
@@ -135,9 +135,9 @@ def private_keyring() -> Keyring:
 
 @contextmanager
 def shared_with_user(keyring: Keyring) -> Iterator[None]:
-    """Store the secret of a `grapevine up` run in a private file for the duration of the `with` block.
+    """Store the secret of a run in a private file for the duration of the `with` block.
 
-    This lets `status` and `top` connect without `--secret-file`. A failure to write the file is ignored.
+    This lets `status`, `top` and `evict` connect without `--secret-file`. A failure to write the file is ignored.
     """
     path = None
     with suppress(OSError):
@@ -164,7 +164,12 @@ def keyrings_for(address: str, chosen: Keyring | None) -> list[Keyring]:
         raise ConfigError(
             f"--secret-file: {address} is not a loopback address; use the secret file of the cluster (--secret-file FILE)"
         )
-    found = [private_keyring()]
+    return [private_keyring(), *keyrings_of_runs()]
+
+
+def keyrings_of_runs() -> list[Keyring]:
+    """Return the secrets of the runs that this user has launched from this host, and that are still running."""
+    found = []
     for path in (state_folder() / "runs").glob("*"):
         try:
             if os.name != "nt":  # on Windows, os.kill would terminate the process

@@ -140,6 +140,20 @@ def test_a_host_that_is_lost_until_the_end_gives_an_error_and_the_model(lab: Lab
     assert (lab.project / "model-0.pt").exists()
 
 
+@pytest.mark.nightly
+def test_a_run_succeeds_without_its_evicted_first_host(lab: Lab) -> None:
+    lab.start_sshd()
+    shutil.copy(TRAIN, lab.project / "train.py")
+    run = lab.start(f"{RUN} --partition own --env END={lab.folder}/end train.py site={{peer}} epochs=100000")
+    run.wait_for("step 20 ")
+    lab.start(f"grapevine evict {lab.address('bob')}:7000 0").finish()
+    run.wait_for("the script on alice ended with exit code 10")
+    (lab.folder / "end").touch()
+    assert "restarting it" not in run.finish().err
+    assert any(lab.project.glob("model-[12].pt"))
+    assert not lab.leftovers()
+
+
 def test_a_host_that_never_joins_gives_an_error_and_the_model(lab: Lab) -> None:
     lab.start_sshd()
     lab.kill("carol")

@@ -334,7 +334,8 @@ class Supervisor:
                 # Such a host has the results. `last_codes` passes its exit code on.
                 has_results = attempt.lacks_site and message.code == ExitCode.INCOMPLETE
                 attempt.ended.set_result(ExitCode.OK if has_results else message.code)
-                self.last_codes[attempt.name] = ExitCode.OK if attempt.is_too_late else message.code
+                is_excused = attempt.is_too_late or message.code == ExitCode.EVICTED
+                self.last_codes[attempt.name] = ExitCode.OK if is_excused else message.code
             self._find_early_ends()
             self.changed.set()
 
