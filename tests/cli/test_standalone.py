@@ -58,6 +58,7 @@ class Host:
     def __init__(self) -> None:
         self.peer = 0
         self.on_start: list[object] = []
+        self.fault_watch = SimpleNamespace(summary=list)
         self.stopped = asyncio.Event()
 
     async def run(self, *_: object) -> object:

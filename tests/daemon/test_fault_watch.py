@@ -25,11 +25,21 @@ async def test_a_verdict_is_reported_once_and_cleared() -> None:
     assert text in peer.summary().fault
     assert peer.metrics.source is not None
     assert _fault(peer.metrics.source) == {("quarantined", "update"): 1.0}
-    peer._fault_watch.check()
-    peer._fault_watch.check()
+    peer.fault_watch.check()
+    peer.fault_watch.check()
     peer.control.coordination.publish_anomaly(None, 1.0)
-    peer._fault_watch.check()
+    peer.fault_watch.check()
     assert [(each.kind, each.times) for each in peer.monitor.events] == [("quarantined", 1), ("cleared", 1)]
+    await peer.close()
+
+
+async def test_the_summary_repeats_a_dispute_that_has_ended() -> None:
+    peer = Rig(config(peers=2)).build().peers[0]
+    for anomaly, text in ((Anomaly(0, "update", 120.0, 7, (1,)), "is disputed"), (None, "was disputed from round 7")):
+        peer.control.coordination.publish_anomaly(anomaly, 0.0)
+        peer.fault_watch.check()
+        (sentence,) = peer.fault_watch.summary()
+        assert text in sentence
     await peer.close()
 
 

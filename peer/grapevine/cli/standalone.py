@@ -20,7 +20,6 @@ from grapevine.launch.addresses import page_address
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot, configured_slot
 from grapevine.launch.tasks.results import Results, loss_of, make_evaluator
-from grapevine.members.findings import findings
 from grapevine.monitoring.evaluation import pause_after
 from grapevine.monitoring.report.trackers import check_tracker
 from grapevine.monitoring.terminal.console import Reporter, mention_default
@@ -112,8 +111,8 @@ async def _run(
             report["error"] = report["stop_reason"] = results.fatal.sentence
         if host.has_reached_limit or results.seconds_to_target is not None:
             _note_end(slot)
-        for finding in findings(host.control.coordination.members):
-            reporter.emit(f"at the end of the training, {finding.text}", "said", style="red")
+        for sentence in host.fault_watch.summary():
+            reporter.emit(sentence, "said", style="red")
         if host.newer_peer is not None:
             old = f"peer {host.peer} has only an old model, from round {report['round']}; peer {host.newer_peer} has a newer one"
             reporter.emit(old, "old-model", style="yellow", round=report["round"], member=host.newer_peer)

@@ -141,7 +141,7 @@ class BasePeer(ABC):
         self._link_watch = LinkWatch(
             self.control.coordination, self.transport, self.edge_rates, prints=config.task == SCRIPT
         )
-        self._fault_watch = FaultWatch(
+        self.fault_watch = FaultWatch(
             self.control.coordination.members, self.monitor.note, prints=config.task == SCRIPT
         )
         self.control.evictions.on_own = self._leave_evicted
@@ -211,7 +211,7 @@ class BasePeer(ABC):
         lag.start()
         try:
             self.monitor.start(control.coordination)
-            self._background += map(asyncio.create_task, (self._link_watch.run(), self._fault_watch.run()))
+            self._background += map(asyncio.create_task, (self._link_watch.run(), self.fault_watch.run()))
             yield
         finally:
             for task in self._background:

@@ -119,7 +119,7 @@ class Peer(BasePeer):
         self.snapshots: Snapshots = Snapshots(config, parts, control, self.runner, self.seconds)
         self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
-        self._fault_watch.keep_checkpoints = self._keep_checkpoints
+        self.fault_watch.keep_checkpoints = self._keep_checkpoints
         self.partitions = PartitionWatch(control, self.runner.host)
         self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
@@ -243,7 +243,7 @@ class Peer(BasePeer):
             self._check_samples()
             is_last = control.round == limit or bool(self.stop_reason)
             if self._checkpoints.are_written:
-                self._fault_watch.check()  # before a new checkpoint replaces one that must be kept
+                self.fault_watch.check()  # before a new checkpoint replaces one that must be kept
             await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
             await self.after_round()
         if control.round == limit:

@@ -84,6 +84,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
                 channel.send("ready_at", time.monotonic())
 
             host.on_start.append(training)
+            host.fault_watch.is_repeating = lambda: any(j < host.peer for j in host.control.coordination.connected())
             summary = await host.run(address_book, linger=True)
             reading.cancel()
         _, integers = host.final_model()
