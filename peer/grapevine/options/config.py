@@ -153,7 +153,8 @@ class Config(BaseModel):
         "peer has computed [alike]",
     )
     quarantine: bool = Field(
-        True, description="With gossip, leave out a peer whose updates are far larger than those of the others [alike]"
+        True,
+        description="Gossip leaves out a peer whose updates are far larger than the others'. --no-quarantine keeps it in [alike]",
     )
 
     # training
