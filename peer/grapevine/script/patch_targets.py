@@ -228,7 +228,8 @@ GROUPS: Final = (
     Group(
         GOSSIP,
         "to [evaluate and save the mean](../guides/gossip.md#evaluating-and-saving) of all replicas",
-        Targets("torch.nn:Module", "eval state_dict __getstate__"),
+        Targets("torch.nn:Module", "train state_dict __getstate__"),
+        Targets("torch.autograd", "grad"),
     ),
     Group(
         FEDERATED,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -33,12 +34,21 @@ def step():
     optimizer.step()
     return output.item()
 """
+#: Runs `grapevine` with daemons that wait for a script on a busy computer.
+PATIENT = """
+import runpy
+from grapevine.daemon.gossip import interim_means
+
+interim_means.GRACE_SECONDS = interim_means.MIXING_SECONDS = 20.0
+runpy.run_module("grapevine", run_name="__main__")
+"""
 EXACT = "--algorithm dpsgd --partition own --closing barrier --weighting peers"
 
 
 def run(machine: Start, folder: Path, script: str, options: str = EXACT) -> list[str]:
     (folder / "pausing.py").write_text(script)
-    return run_local(machine, folder, 2, options, script="pausing.py")
+    (folder / "patient.py").write_text(PATIENT)
+    return run_local(partial(machine, "patient.py"), folder, 2, options, script="pausing.py")
 
 
 @pytest.mark.processes
@@ -62,6 +72,7 @@ reads = [
     torch.inference_mode()(lambda: model(one)),
     lambda: model.state_dict()["weight"],
     lambda: copy.deepcopy(model).weight,
+    lambda: model.train(False)(one),
     saved,
     swapped,
 ]
@@ -75,9 +86,9 @@ for read in reads:
 print("final", model.weight.item())
 """
     for output in run(machine, tmp_path, COUNTING + lines):
-        assert [*map(float, re.findall(r"(?m)^read (.*)", output))] == pytest.approx([4, 8, 12, 16, 20, 24])
-        assert (printed("swapped", output), printed("final", output)) == pytest.approx((-7, 24))
-        assert "local replica" not in output
+        assert [*map(float, re.findall(r"(?m)^read (.*)", output))] == pytest.approx([4, 8, 12, 16, 20, 24, 28])
+        assert (printed("swapped", output), printed("final", output)) == pytest.approx((-7, 28))
+        assert "cluster's mean" not in output
 
 
 @pytest.mark.processes
@@ -90,11 +101,11 @@ for number in range(1, 7):
         torch.save(model.state_dict(), "mean.pt")
     if number == 5:
         mean_budget.FREE_SECONDS = -600.0
-        print("evaluated", model.eval()(one).item())
+        print("evaluated", torch.no_grad()(model)(one).item())
         mean_budget.FREE_SECONDS = 600.0
         best = copy.deepcopy(model.state_dict())
         torch.save(model.state_dict(), "last.pt")
-        torch.save(torch.ones(1, 1), "other.pt")
+        torch.save(-torch.ones(1, 1), "other.pt")
 torch.save(best, "best.pt")
 torch.save(model.state_dict(), "last.pt")
 """
@@ -102,8 +113,39 @@ torch.save(model.state_dict(), "last.pt")
     assert printed("ema-3", output) < 5.9
     assert torch.load(tmp_path / "mean.pt")["weight"].item() == pytest.approx(6)
     assert torch.load(tmp_path / "best.pt")["weight"].item() == printed("evaluated", output) < 9.9
-    assert "last.pt holds this peer's local replica" in output
+    assert "last.pt holds weights that are not the cluster's mean: no mean was available" in output
     assert "instead of the cluster's mean: best.pt\n" in output
+
+
+@pytest.mark.processes
+def test_local_copies_are_named_and_a_pause_leaves_the_gradient_unchanged(machine: Start, tmp_path: Path) -> None:
+    lines = """
+model, teacher = (nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 4)) for _ in range(2))
+optimizer, ema = torch.optim.Adam(model.parameters(), 0.01), torch.optim.swa_utils.AveragedModel(model)
+x, first, initial = torch.randn(8, 8) + site, model[0].weight, copy.deepcopy(model)
+for number in range(9):
+    optimizer.zero_grad()
+    loss = (model(x) - site).square().mean()
+    loss.backward(retain_graph=True)
+    if number in (3, 6):
+        expected, clones = first.grad.clone(), [each.clone() for each in model.parameters()]
+        best = copy.deepcopy(model)
+        assert not first.equal(clones[0])
+        if number == 3:
+            assert torch.autograd.grad(loss, first)[0].equal(expected)
+        else:
+            loss.backward()
+            assert first.grad.equal(2 * expected)
+    optimizer.step()
+    ema.update_parameters(model)
+torch.save([model.state_dict(), ema.state_dict()], "ema.pt")
+torch.save(clones, "clones.pt")
+torch.save(clones[:2], "encoder.pt")
+torch.save([model, best.half(), initial, teacher, optimizer.state_dict(), first.grad], "common.pt")
+"""
+    output, _ = run(machine, tmp_path, BEGIN + lines)
+    assert "ema.pt holds weights that are not the cluster's mean: the script copied" in output
+    assert "instead of the cluster's mean: ema.pt, clones.pt, encoder.pt\n" in output
 
 
 @pytest.mark.processes
@@ -137,7 +179,7 @@ for seed in range(2):
     one, other = (re.findall(r"(?m)^score .*", each) for each in outputs)
     assert one == other
     assert len({*one}) == 6
-    assert "local replica" not in outputs[0]
+    assert "cluster's mean" not in outputs[0]
 
 
 @pytest.mark.parametrize("mean_seconds", [0.5, 35.0, 1e9])
@@ -149,6 +191,14 @@ def test_a_script_that_evaluates_in_each_step_waits_for_a_bounded_share_of_its_t
             num_means += allowed >= mean_seconds
         assert now - step <= FREE_SECONDS + FRACTION * now + min(mean_seconds, 35.0)
     assert num_means >= FRACTION * now / 2 // mean_seconds
+
+
+def test_many_call_sites_share_one_budget() -> None:
+    budget, now = MeanBudget(0.0), 0.0
+    for step in range(5000):
+        if budget.allowance(step % 10, now := now + 1):
+            budget.charge(step % 10, now, now := now + 1, has_failed=False)
+    assert now - 5000 == pytest.approx(FREE_SECONDS + FRACTION * now, rel=0.05)
 
 
 def test_a_frequent_reader_leaves_the_budget_of_a_checkpoint() -> None:

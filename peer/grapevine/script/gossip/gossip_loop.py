@@ -381,6 +381,7 @@ class GossipLoop(Engine):
         if exchanges and not (request.sums_gradients or request.has_own_data):
             self._times.pace.fix = GRADIENT_MIXING_FIX
         earlier = self._script.model.parameters if self._script else ()
+        means = self._script.provenance.means if self._script else ()
         with ExitStack() as files:
             try:
                 model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
@@ -392,6 +393,7 @@ class GossipLoop(Engine):
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
             parts = self._daemon, request, self.gradients, self._times, model, self._reads, self._context.inventory
             self._script = CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, *parts)
+            self._script.provenance.means.extend(means)
             may_freeze = isinstance(self._script, CommonSteps) and self._script.may_freeze
             if self._context.sources is not None:
                 message = message._replace(sources=tuple(self._context.sources.current().items()))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-#: A call site may wait for this many seconds, plus this fraction of the elapsed time.
+#: A script may wait for this many seconds, plus this fraction of the elapsed time.
 FREE_SECONDS, FRACTION = 10.0, 0.1
 #: A mean may take this many times as long as the previous attempt.
 BACKOFF: Final = 2.0
 
 
 class MeanBudget:
-    """Keeps one account for each call site, so that a frequent reader can't use up the time of a rare checkpoint."""
+    """Shares the time among call sites with max-min fairness, so that a frequent reader can't use up the time of a rare checkpoint."""
 
     def __init__(self, now: float) -> None:
         self._began = self._retry_at = now
@@ -20,7 +20,8 @@ class MeanBudget:
 
     def allowance(self, site: int, now: float) -> float:
         """Return how many seconds this call site may wait now, or 0."""
-        left = FREE_SECONDS + FRACTION * (now - self._began) - self._waited.get(site, 0.0)
+        own = self._waited.get(site, 0.0)
+        left = FREE_SECONDS + FRACTION * (now - self._began) - sum(min(each, own) for each in self._waited.values())
         return max(left, FREE_SECONDS, self._timeout) if left > 0 and now >= self._retry_at else 0.0
 
     def charge(self, site: int, began: float, now: float, *, has_failed: bool) -> None:

@@ -53,7 +53,7 @@ class OwnSteps(Participant):
 
     @property
     def can_get_mean(self) -> bool:
-        return self.has_others and self._daemon.is_open and not (self._awaits_reply or stop_signals.received)
+        return self._daemon.is_open and not (self._awaits_reply or stop_signals.received)
 
     @property
     def has_other_weights(self) -> bool:

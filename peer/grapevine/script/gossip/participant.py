@@ -120,7 +120,9 @@ class Participant(ABC):
 
     def begin(self) -> None:
         """Get the model and the position of the run."""
+        self.provenance.add_initial()
         self._report()
+        self.provenance.add_initial()
         self.first = self.mixed.position, self.mixed.num_stepped
 
     def before_step(self, optimizer: Optimizer, samples: float) -> bool:

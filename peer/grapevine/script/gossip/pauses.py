@@ -34,9 +34,10 @@ MAX_CACHED: Final = 10_000
 
 
 class Use(Enum):
-    """What the script does with its model. A READ that recurs in each step belongs to the training, like that of an EMA or a GAN."""
+    """What the script does with its model. A COPY or FORWARD that recurs in each step belongs to the training, as in an EMA or a GAN."""
 
-    READ = auto()
+    COPY = auto()
+    FORWARD = auto()
     EVALUATION = auto()
     SAVE = auto()
 
@@ -45,7 +46,7 @@ class Pauses:
     """Swaps the script's weights between its replica and the mean.
 
     Attributes:
-        files: The saved files that hold the replica.
+        files: The saved files that hold local weights.
     """
 
     def __init__(self) -> None:
@@ -57,16 +58,22 @@ class Pauses:
         self._last_used: dict[int, int] = {}  # the step, by call site
         self._mean: Tensor | None = None
         self._replica: list[Tensor] | None = None  # set while the model holds the mean
-        self._is_nested = self._awaits_backward = self._has_evaluated_replica = False
+        self._refused_age: int | None = (
+            None  # set if the script has evaluated the replica: the steps since its last call there
+        )
+        self._has_replica_graph = False  # whether the last forward pass with gradients used the replica
+        self._lacks_time = False  # whether the last request for a mean timed out, or exceeded the budget
+        self._is_nested = self._awaits_backward = self._has_others = False
 
     @contextmanager
     def active(self) -> Iterator[None]:
         with ExitStack() as patches:
             patches.enter_context(patched(nn.Module, "__call__", self._calling))
-            patches.enter_context(patched(nn.Module, "eval", self._evaluating))
+            patches.enter_context(patched(nn.Module, "train", self._evaluating))
             patches.enter_context(patched(nn.Module, "state_dict", self._copying))
             patches.enter_context(patched(nn.Module, "__getstate__", self._copying))
             patches.enter_context(patched(torch.autograd, "backward", self._before_backward))
+            patches.enter_context(patched(torch.autograd, "grad", self._before_backward))
             patches.enter_context(hooked(BEFORE_STEP, self.end))
             for each in SAVERS:
                 for name in each.names.split():
@@ -83,49 +90,54 @@ class Pauses:
             if len(cached) > MAX_CACHED:
                 cached.clear()
         self._script, self._trainer = script, (os.getpid(), threading.get_ident())
+        self._has_others |= script.has_others
+        script.provenance.see_step(script.count.steps)
 
     def suspend(self) -> None:
         """End the pause, and ignore all uses of the model until `watch`."""
         self.end()
         self._script = self._mean = None
-        self._awaits_backward = False
+        self._awaits_backward = self._has_replica_graph = False
 
     def end(self, *_: object) -> None:
         """Return to the replica, because the training continues."""
-        replica, self._replica, self._has_evaluated_replica = self._replica, None, False
+        replica, self._replica, self._refused_age = self._replica, None, None
         if replica is not None and self._script is not None and self._mean is not None:
             self._script.model.swap_out(self._mean, replica)
 
     def _begin(self, use: Use) -> None:
         """Show the mean if possible."""
-        if (script := self._script) is None or self._replica is not None or script.skips:
+        if (script := self._script) is None or script.skips or not self._has_others:
             return
         site = hash(tuple((id(frame.f_code), line) for frame, line in walk_stack(sys._getframe())))
         step = script.count.in_loop
         age, self._last_used[site] = step - self._last_used.get(site, -2), step
-        if use is Use.EVALUATION or not self._has_evaluated_replica:  # a best model must be the evaluated one
-            is_routine = use is Use.READ and age in (0, 1)
-            if not is_routine and self._show(script, site, may_ask=age != 0):
-                return
-        self._has_evaluated_replica |= use is Use.EVALUATION
+        if self._replica is not None or (use in (Use.COPY, Use.FORWARD) and age in (0, 1)):
+            return
+        # A best model must be the evaluated one. So after an evaluation of the replica, only a rarer evaluation gets the mean.
+        evaluates = use in (Use.FORWARD, Use.EVALUATION)
+        if self._refused_age is not None and not (evaluates and age > self._refused_age):
+            return
+        if not self._show(script, site, may_ask=age != 0) and evaluates:
+            self._refused_age = age if self._lacks_time else 0
 
     def _show(self, script: OwnSteps, site: int, *, may_ask: bool) -> bool:
         seconds = may_ask * self._budget.allowance(site, began := time.monotonic())
-        if (self._mean is None and not (seconds and script.can_get_mean)) or script.has_other_weights:
+        if self._mean is None and not (seconds and script.can_get_mean):
+            self._lacks_time |= may_ask
+            return False
+        self._lacks_time = False
+        if script.has_other_weights:
             return False
         if self._mean is None:
             self._mean = script.get_mean(seconds)
+            self._lacks_time = self._mean is None
             self._budget.charge(site, began, time.monotonic(), has_failed=self._mean is None)
         if self._mean is None:
             return False
         self._replica = script.model.swap_in(self._mean)
         script.provenance.add_mean()
         return True
-
-    def _remember_replica(self) -> None:
-        """Record the weights if they are not the mean, to recognize them in a file."""
-        if (script := self._script) is not None and self._replica is None and not script.skips and script.has_others:
-            script.provenance.add_replica()
 
     # the patches
 
@@ -159,20 +171,25 @@ class Pauses:
                 return call(module, *args, **options)
             with self._outermost():
                 if not torch.is_grad_enabled():
-                    self._begin(Use.READ if module.training or self._awaits_backward else Use.EVALUATION)
-                elif module.training or self._awaits_backward:
-                    self.end()
-                    self._awaits_backward = True
+                    self._begin(Use.FORWARD if module.training or self._awaits_backward else Use.EVALUATION)
+                else:
+                    if module.training or self._awaits_backward:
+                        self.end()
+                        self._awaits_backward = True
+                    self._has_replica_graph = self._replica is None
                 return call(module, *args, **options)
 
         return new
 
-    def _evaluating(self, evaluate: Method) -> Method:
-        @wraps(evaluate)
-        def new(module: nn.Module) -> Any:
-            if self._concerns(module) and not (self._awaits_backward or isinstance(module, NormBase)):
-                self._begin(Use.EVALUATION)
-            return evaluate(module)
+    def _evaluating(self, train: Method) -> Method:
+        @wraps(train)
+        def new(module: nn.Module, mode: bool = True) -> Any:
+            if mode or not self._concerns(module) or isinstance(module, NormBase):
+                return train(module, mode)
+            with self._outermost():
+                if not self._awaits_backward:
+                    self._begin(Use.EVALUATION)
+                return train(module, mode)
 
         return new
 
@@ -182,8 +199,7 @@ class Pauses:
             if not self._concerns(module):
                 return read(module, *args, **options)
             with self._outermost():
-                self._begin(Use.READ)
-                self._remember_replica()
+                self._begin(Use.COPY)
                 return read(module, *args, **options)
 
         return new
@@ -193,7 +209,7 @@ class Pauses:
         def new(*args: Any, **options: Any) -> Any:
             if not self._is_script():
                 return backward(*args, **options)
-            if self._awaits_backward:  # it needs the weights of its forward pass
+            if self._has_replica_graph and self._replica is not None:  # it needs the weights of its forward pass
                 self.end()
             self._awaits_backward = False
             with self._outermost():  # activation checkpointing repeats forward passes
@@ -213,9 +229,9 @@ class Pauses:
                 with self._outermost():
                     if script.model.shares_memory(tensors := tensors_in(content)):
                         self._begin(Use.SAVE)
-                    self._remember_replica()
                     result = save(*args, **options)
-                    self.files.see(file, is_local=script.provenance.has_replica(tensors))
+                    if self._has_others and (script.is_over or not script.skips):
+                        self.files.see(file, is_local=script.provenance.has_local(tensors), lacks_time=self._lacks_time)
                     return result
 
             return new
