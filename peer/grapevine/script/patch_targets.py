@@ -228,14 +228,13 @@ GROUPS: Final = (
     Group(
         GOSSIP,
         "to [evaluate and save the mean](../guides/gossip.md#evaluating-and-saving) of all replicas",
-        Targets("torch.nn:Module", "train state_dict __getstate__"),
+        Targets("torch.nn:Module", "state_dict __getstate__"),
         Targets("torch.autograd", "grad"),
     ),
     Group(
         FEDERATED,
         "to keep a site's random numbers private, and to warn about noise under a fixed seed",
         Targets("torch.nn:Module", "__init__"),
-        Targets("torch.autograd", "grad"),
         Targets("torch.utils.data.dataset", "randperm"),
         Targets("random", "setstate"),
         Targets("numpy.random", "seed set_state"),

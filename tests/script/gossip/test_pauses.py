@@ -45,10 +45,10 @@ runpy.run_module("grapevine", run_name="__main__")
 EXACT = "--algorithm dpsgd --partition own --closing barrier --weighting peers"
 
 
-def run(machine: Start, folder: Path, script: str, options: str = EXACT) -> list[str]:
+def run(machine: Start, folder: Path, script: str, options: str = EXACT, count: int = 2) -> list[str]:
     (folder / "pausing.py").write_text(script)
     (folder / "patient.py").write_text(PATIENT)
-    return run_local(partial(machine, "patient.py"), folder, 2, options, script="pausing.py")
+    return run_local(partial(machine, "patient.py"), folder, count, options, script="pausing.py")
 
 
 @pytest.mark.processes
@@ -149,6 +149,20 @@ torch.save([model, best.half(), initial, teacher, optimizer.state_dict(), first.
 
 
 @pytest.mark.processes
+def test_a_mean_omits_faulty_steps_that_are_in_no_round_yet(machine: Start, tmp_path: Path) -> None:
+    lines = """
+for number in range(1, 19):
+    if (site, number) == (1, 17):
+        one *= 1000
+    step()
+    if number == 18:
+        print("mean", model.state_dict()["weight"].item())
+"""
+    outputs = run(machine, tmp_path, COUNTING + lines, f"{EXACT} --local-steps 4", 3)
+    assert printed("mean", outputs[0]) == pytest.approx((18 * 1 + 16 * 3 + 18 * 5) / 3)
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "options",
     [
@@ -191,6 +205,13 @@ def test_a_script_that_evaluates_in_each_step_waits_for_a_bounded_share_of_its_t
             num_means += allowed >= mean_seconds
         assert now - step <= FREE_SECONDS + FRACTION * now + min(mean_seconds, 35.0)
     assert num_means >= FRACTION * now / 2 // mean_seconds
+
+
+def test_one_timeout_does_not_prevent_the_next_mean() -> None:
+    budget = MeanBudget(0.0)
+    budget.charge(0, 5.0, 5.1, has_failed=False)
+    budget.charge(0, 10.0, 21.0, has_failed=True)
+    assert budget.allowance(0, 26.0) > 0
 
 
 def test_many_call_sites_share_one_budget() -> None:

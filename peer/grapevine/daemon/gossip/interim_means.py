@@ -32,7 +32,7 @@ STALE_FRACTION: Final = 0.1
 
 
 class Replica:
-    """A peer's model, plus the steps of its script that are in no round yet."""
+    """A peer's model, plus the steps of its script that are in no round yet, unless they are an outlier."""
 
     def __init__(self, trainer: ScriptTrainer, runner: RoundRunner) -> None:
         self._trainer, self._runner = trainer, runner
@@ -49,7 +49,7 @@ class Replica:
     async def copy(self) -> Tensor:
         def read() -> Tensor:
             with self._runner.master.lock:
-                return self._trainer.with_pending(self._runner.master.params)
+                return self._trainer.with_pending(self._runner.master.params, self._runner.host.screening.is_usual)
 
         return await self._runner.off_loop(read)
 

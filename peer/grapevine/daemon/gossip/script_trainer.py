@@ -43,6 +43,10 @@ class _Pending:
     rate: float = 0.0
     reached: tuple[int, int] = (0, 0)
 
+    def as_update(self, displacement: Tensor, reason: str) -> Accumulated:
+        work = self.samples, len(self.staleness), self.loss_sum, tuple(self.staleness)
+        return Accumulated(zeros(0), *work, reason, displacement, weight=self.weight or 1.0, learning_rate=self.rate)
+
 
 class ScriptTrainer:
     """Turns a script's local steps into one model displacement per round.
@@ -121,9 +125,10 @@ class ScriptTrainer:
         """Whether the script has reported steps that `close` has not returned yet."""
         return bool(self._pending.staleness)
 
-    def with_pending(self, params: Tensor) -> Tensor:
-        """Return a copy of a model [d], plus the pending local updates."""
-        return params + self._front if self.has_steps else params.clone()
+    def with_pending(self, params: Tensor, admits: Callable[[Accumulated], bool]) -> Tensor:
+        """Return a copy of a model [d], plus the pending local update if `admits` accepts it."""
+        is_added = self.has_steps and admits(self._pending.as_update(self._front, ""))
+        return params + self._front if is_added else params.clone()
 
     def show(self, model: Tensor) -> None:
         """Write a model [d] to the script's vector, from which the script does not continue its training."""
@@ -172,9 +177,7 @@ class ScriptTrainer:
             self._front.zero_()
         self._front, self._back = self._back, self._front
         self._samples["applied"] += done.samples
-        staleness = tuple(done.staleness)
-        work = done.samples, len(staleness), done.loss_sum, staleness
-        return Accumulated(zeros(0), *work, reason, self._back, weight=done.weight or 1.0, learning_rate=done.rate)
+        return done.as_update(self._back, reason)
 
     def hold(self) -> bool:
         """Ask the script to report after its current step. Return whether a step is in progress."""

@@ -116,6 +116,14 @@ class Screening:
         sizes, self._early_and_large = self._sizes_of(done)
         self._recent.append(sizes)
 
+    def is_usual(self, done: Accumulated) -> bool:
+        """Return whether an unfinished update is within the current limits. It does not count towards a verdict."""
+        if not self.is_enabled or (
+            (verdict := self.verdict) and not verdict.is_quarantined
+        ):  # disputed updates are used
+            return True
+        return all(size < judge.limit for size, judge in zip(self._sizes_of(done)[0], self._judges, strict=True))
+
     def _sizes_of(self, done: Accumulated) -> tuple[Sizes, list[int]]:
         """Return the sizes of an update as if it had one full batch, and the kinds of sizes that are large and have no limit yet."""
         state = self._state

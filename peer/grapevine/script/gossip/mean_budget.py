@@ -15,7 +15,7 @@ class MeanBudget:
 
     def __init__(self, now: float) -> None:
         self._began = self._retry_at = now
-        self._timeout = 0.0
+        self._timeout, self._has_worked = 0.0, False
         self._waited: dict[int, float] = {}
 
     def allowance(self, site: int, now: float) -> float:
@@ -25,8 +25,12 @@ class MeanBudget:
         return max(left, FREE_SECONDS, self._timeout) if left > 0 and now >= self._retry_at else 0.0
 
     def charge(self, site: int, began: float, now: float, *, has_failed: bool) -> None:
-        """Record a wait. After a timeout, all call sites first save up for a longer one."""
+        """Record a wait. After a timeout, all call sites first save up for a longer one.
+
+        A timeout that follows a success is exempt, because its likely cause is a lost peer, not a slow link.
+        """
         self._waited[site] = self._waited.get(site, 0.0) + now - began
         self._timeout = BACKOFF * (now - began)
-        if has_failed:
+        if has_failed and not self._has_worked:
             self._retry_at = now + self._timeout / FRACTION
+        self._has_worked = not has_failed
