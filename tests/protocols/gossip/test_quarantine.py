@@ -62,3 +62,12 @@ def test_a_verdict_waits_until_the_others_have_reached_the_same_step(later: floa
     assert observe(judge, 100, 0, 0, rounds=STRIKES) == judge.observe(9, {0: 100, 1: 1, 2: 1}, behind=(1, 2)) == {0}
     assert not judge.verdicts
     assert [*observe(judge, 100, later, 0)] == [*judge.verdicts] == named
+
+
+def test_a_dispute_outlasts_the_damage_to_the_other_side() -> None:
+    judge = Quarantine("gradient")
+    observe(judge, 1, 100)
+    observe(judge, 50, 100, rounds=WINDOW)
+    assert [*judge.verdicts] == [1]
+    observe(judge, 1, 1, rounds=PROBATION)
+    assert not judge.verdicts

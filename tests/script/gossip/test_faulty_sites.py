@@ -12,6 +12,7 @@ import torch
 from torch.optim import SGD, lr_scheduler
 
 from grapevine.script.gossip.base_settings import SettingsHistory
+from grapevine.script.gossip.first_statistics import FirstStatistics
 from tests.script.gossip.test_sites import lines, run
 from tests.script.machines import Start
 
@@ -52,6 +53,16 @@ def test_only_a_lasting_override_is_reported() -> None:
     history, own = SettingsHistory(sgd(), 0), '[{{"lr": {}, "momentum": 0.9}}]'
     found = [history.overridden(own.format(step // 2), '[{"lr": 0.5, "momentum": 0}]', 2) for step in range(20)]
     assert (found[0], found[-1]) == (set(), {"momentum"})
+
+
+@pytest.mark.parametrize(("scale", "variance"), [(1, 2.9), (255, 3.0)])
+def test_only_a_plausible_first_batch_stays_in_the_statistics(scale: float, variance: float) -> None:
+    model, first = torch.nn.Sequential(torch.nn.BatchNorm1d(1), torch.nn.LazyBatchNorm1d()), FirstStatistics()
+    running = model.get_buffer("0.running_var").fill_(3.0)
+    with first.active():
+        model(scale * torch.tensor([[-1.0], [1.0]]))
+    first.undo_large_changes()
+    assert running.item() == pytest.approx(variance)
 
 
 @pytest.mark.processes

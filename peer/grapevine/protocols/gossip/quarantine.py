@@ -35,6 +35,7 @@ SMALL_GRADIENT: Final = 0.5
 @dataclass(slots=True)
 class _Suspect:
     since: int
+    limit: float  # at that time
     strikes: int = 0
     num_normal: int = 0
     compared: set[int] = field(default_factory=set)  # the peers that have contributed since its first outlier
@@ -94,8 +95,6 @@ class Quarantine:
         # A peer that has not contributed yet may still break a tie, but some never do.
         num_voters = len(sizes) if len(self._medians) < WINDOW else len(latest)
         is_tied = bool(normal) and 2 * (len(latest) - len(normal)) >= num_voters
-        # A decaying learning rate brings even faulty updates below the peak.
-        limit_to_return = MULTIPLE * self.reference if self.reason == "update" else limit
         excluded, current = set(), {j for j in normal if sizes[j] and j not in behind}
         for suspect in self._suspects.values():
             suspect.compared |= current
@@ -105,10 +104,10 @@ class Quarantine:
                 if not is_disputed:
                     excluded.add(peer)
                 if has_majority or is_tied:
-                    self._suspects.setdefault(peer, _Suspect(round, compared={*current}))
+                    self._suspects.setdefault(peer, _Suspect(round, limit, compared={*current}))
                     self._strike(peer, size, normal, is_disputed=is_disputed)
             elif size and peer in self._suspects:
-                suspect, is_normal = self._suspects[peer], size < limit_to_return or peer not in self.verdicts
+                suspect, is_normal = self._suspects[peer], size < self._limit_to_return(peer)
                 suspect.num_normal = suspect.num_normal + 1 if is_normal else 0
                 if suspect.num_normal >= PROBATION:
                     self.clear(peer)
@@ -128,6 +127,12 @@ class Quarantine:
         """Forget the outliers of a peer, for instance because a new process has taken its slot."""
         self._suspects.pop(peer, None)
         self.verdicts.pop(peer, None)
+
+    def _limit_to_return(self, peer: int) -> float:
+        if self.is_quarantined(peer):  # a decaying learning rate brings even faulty updates below the peak
+            return MULTIPLE * self.reference if self.reason == "update" and self.reference else self.limit
+        # A disputed peer damages the model, which raises the sizes of the others.
+        return self._suspects[peer].limit if peer in self.verdicts else self.limit
 
     def _strike(self, peer: int, size: float, normal: list[int], *, is_disputed: bool) -> None:
         suspect, opponents = self._suspects[peer], tuple(normal[:MAX_OPPONENTS]) if is_disputed else ()

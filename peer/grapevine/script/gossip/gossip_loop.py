@@ -23,6 +23,7 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.engine import Engine, ScriptContext
 from grapevine.script.file_access.stage import ScriptPosition
 from grapevine.script.gossip.common_steps import CommonSteps
+from grapevine.script.gossip.first_statistics import FirstStatistics
 from grapevine.script.gossip.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.loop_end import LoopEnd
@@ -89,6 +90,7 @@ class GossipLoop(Engine):
             self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
         self._phases = Phases(daemon, request)
         self._outcome, self._pauses = Outcome(request), Pauses()
+        self._first_statistics = FirstStatistics()
         self._reads = SkippedReads(self.batches)
         context.inventory.shard = self.batches.shard
         self._script: Participant | None = None
@@ -101,6 +103,7 @@ class GossipLoop(Engine):
             self._patches.enter_context(scope.tracking_followers())
             self._patches.enter_context(scope.keeping_results_private())
         self._patches.enter_context(self._pauses.active())  # early, because later handlers look at their callers
+        self._patches.enter_context(self._first_statistics.active())
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
@@ -122,6 +125,7 @@ class GossipLoop(Engine):
         @wraps(load)
         def new(*args: Any, **options: Any) -> Any:
             result, script = load(*args, **options), self._script
+            self._first_statistics.forget()
             if script is not None and script.has_mean and script.model.fits and self._times.pace.num_machines > 1:
                 self._outcome.has_replaced = script.model.has_changed
                 self._outcome.is_mean = script.provenance.is_mean
@@ -355,6 +359,7 @@ class GossipLoop(Engine):
         """Join the cluster, and continue with its model. Raises ClusterError."""
         if self._script is None:
             self._context.begin_training()
+            self._first_statistics.undo_large_changes()
         self._reads.begin_phase()
         script = self._join()
         script.begin()
