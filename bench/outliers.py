@@ -48,6 +48,8 @@ FAULTS = {
     "inputs x 255": (0, "input_scale = 255"),
     "inputs x 255, later": (SECONDS / 2, "input_scale = 255"),
 }
+#: The control, in which the same peer contributes nothing.
+IDLE = "[[fault]]\npeer = 1\ngradient_scale = 0"
 DISTURBANCES = {
     "one 10x slower, one suspended": 'straggler = ["1=10x", "2=pause:8s@0.2s"]',
     "one cut off": "[[partition]]\npeers = [1]\nat = 2\nuntil = 12",
@@ -90,9 +92,9 @@ def print_row(*cells: str, is_header: bool = False) -> None:
 def main() -> None:
     torch.set_num_threads(1)
     rows = sys.argv[1:] or ROWS
-    print_row("algorithm", "peers", "no fault", *FAULTS, is_header=True)
+    print_row("algorithm", "peers", "no fault", "peer 1 idle", *FAULTS, is_header=True)
     for row in rows:
-        cells = [str(ROWS[row]["peers"]), f"{measured(row, '').accuracy:.1f}"]
+        cells = [str(ROWS[row]["peers"]), *(f"{measured(row, each).accuracy:.1f}" for each in ("", IDLE))]
         for at, fault in FAULTS.values():
             accuracy, named_at, _ = measured(row, f"[[fault]]\npeer = 1\nat = {at}\n{fault}")
             names = ", ".join(f"peer {peer}: {when - at:.1f} s" for peer, when in named_at.items())

@@ -81,6 +81,7 @@ class ScriptLink:
         self._is_site = config.partition == "own"
         self._pacing = Pacing(host.peer, config.local_steps)
         self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates(host.peer)
+        self._common_rates: tuple[float, ...] = ()  # those that replace the script's own
         self._changed, self._saved = Change(), asyncio.Event()
         self._saved.set()  # no request is open
         self._num_left = 0  # how many training loops the script has left
@@ -200,7 +201,8 @@ class ScriptLink:
             return reply
         if self._is_site:
             held = self._host.control.coordination.members.held
-            rates = self._rates.highest(self.progress, others, [j for j in others if held[j].member.is_quarantined])
+            quarantined = [j for j in others if held[j].member.is_quarantined]
+            rates = self._common_rates = self._rates.highest(self.progress, others, quarantined)
             last = last_step(self._num_left + 1, others)
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
@@ -245,7 +247,7 @@ class ScriptLink:
 
         def add() -> bool:
             is_full = moved.is_full and trainer.is_open and moved.opened == trainer.opened
-            return trainer.add(moved, weight, is_last=is_full)
+            return trainer.add(moved._replace(rates=self._common_rates or moved.rates), weight, is_last=is_full)
 
         return await self._host.runner.off_loop(add)
 

@@ -165,7 +165,8 @@ class Screening:
             others = self.witnesses.sizes().values()
             known = [each[kind] for each in (own, *others) if each and each[kind]]
             is_unknown = len(others) > 1 and 2 * len(known) <= len(others) + 1
-            if (is_unknown and kind in self._early_and_large) or own[kind] >= MULTIPLE * median_low(known):
+            may_be_ahead = len(self._recent) > 1 and own[kind] >= MULTIPLE * median_low(known)
+            if may_be_ahead or (is_unknown and kind in self._early_and_large):
                 return True
         return False
 
