@@ -41,7 +41,7 @@ def tensor_ranges(data: bytes) -> list[slice]:
 
 def update_checksums(data: bytearray | memoryview) -> None:
     """Make an archive valid again after the values of its tensors have changed. Other formats have no checksums."""
-    if data[:2] == b"PK":
+    if bytes(data[:2]) == b"PK":
         for place, offsets in _in_archive(bytes(data)):
             for offset in offsets:
                 struct.pack_into("<I", data, offset, zlib.crc32(data[place]))
