@@ -63,6 +63,12 @@ def test_averaged_models_make_one_step_in_each_round() -> None:
     assert displacement_weight(sites[2], {}, 100) == pytest.approx(1)
 
 
+def test_a_quarantined_site_does_not_dilute_the_mean_update() -> None:
+    site = LoopProgress(stride=1.0, size=1.0)
+    assert displacement_weight(site, {1: site}, 100, num_quarantined=1) == pytest.approx(3 / 2)
+    assert displacement_weight(site, {1: site}, 1.2, num_quarantined=1) == pytest.approx(1.2)
+
+
 def test_only_a_site_that_has_trained_ends_the_others() -> None:
     ended = AT_TEN._replace(num_left=1)
     assert last_step(1, {1: ended, 2: LoopProgress(steps=9)}) == 10

@@ -255,8 +255,8 @@ class ScriptLink:
         limit = math.inf if self._host.parts.algorithm.sums_gradients else MAX_OWN_WEIGHT
         others, members = other_loops(self._host.control), self._host.control.coordination.members
         healthy = {j: each for j, each in others.items() if not members.is_quarantined(j)}
-        dilution = (1 + len(others)) / (1 + len(healthy))  # the models of quarantined sites are averaged too
-        return dilution * displacement_weight(self.progress, healthy, limit / dilution, self._host.config.local_steps)
+        local_steps = self._host.config.local_steps
+        return displacement_weight(self.progress, healthy, limit, local_steps, len(others) - len(healthy))
 
     async def _wait_for_round(self, before: int) -> int:
         """Wait for a round after `before`, and give the script its model. Return the trainer's `opened`, or 0 if the loop is over."""

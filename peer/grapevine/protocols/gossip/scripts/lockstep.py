@@ -71,14 +71,18 @@ class Lockstep:
         return self._cut_off_at <= now < self._cut_off_at + RETURN_SECONDS
 
 
-def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_steps: int = 1) -> float:
+def displacement_weight(
+    own: LoopProgress, others: Loops, limit: float, local_steps: int = 1, num_quarantined: int = 0
+) -> float:
     """Return the scale of this site's model update, such that a plain average of the models weights the sites by dataset size.
 
     Args:
         limit: The maximum scale. If any site exceeds it, the scales of all sites are reduced proportionally.
+        num_quarantined: The number of further sites, whose models are averaged without an update.
     """
+    dilution = 1 + num_quarantined / (1 + len(others))
     if not own.stride:
-        return 1.0
+        return dilution
     sites = []
     for each in (own, *others.values()):
         if each.stride:
@@ -89,7 +93,7 @@ def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_st
     # Scaling up a small site's update assumes that it grows linearly with the steps. Many local steps converge instead, so cap the scale.
     of_small = sum(size for size, stride in sites if stride > least)
     most = 1 + MAX_OVERSHOOT * total / of_small if local_steps > 1 and of_small else math.inf
-    weights = [len(sites) * size / total * min(stride / least, most) for size, stride in sites]
+    weights = [dilution * len(sites) * size / total * min(stride / least, most) for size, stride in sites]
     return weights[0] * min(limit / max(weights), 1.0)
 
 
