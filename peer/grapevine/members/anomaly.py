@@ -43,6 +43,8 @@ class Anomaly(NamedTuple):
     def cause(self) -> str:
         """The reason as a clause, such as "its updates are 120 times as large as those of the other peers"."""
         others = " and ".join(f"peer {peer}" for peer in self.opponents) or "the other peers"
+        if len(self.opponents) > 2:
+            others = f"peers {', '.join(map(str, self.opponents[:-1]))} and {self.opponents[-1]}"
         ratio = f"{self.ratio:,.0f}" if 10 <= self.ratio < 1e6 else f"{self.ratio:.2g}"
         return REASONS[self.reason].format(ratio=ratio, others=others)
 
