@@ -6,7 +6,6 @@ another program, so it is not undone. The earlier version is kept, and a warning
 
 from __future__ import annotations
 
-import filecmp
 import json
 import shutil
 import stat
@@ -90,7 +89,7 @@ class Escapes:
             if _version(path) == version or not disk.modification_time(path) or NOTICE in disk.head_of(path):
                 continue
             if copy.exists():
-                if filecmp.cmp(copy, path):
+                if disk.size_of(copy) == disk.size_of(path) and copy.read_bytes() == path.read_bytes():
                     continue
                 disk.put(copy, backup := disk.backup_name(path))
                 kept = f"; its earlier version is in {history.name(backup)}"
