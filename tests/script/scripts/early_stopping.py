@@ -33,8 +33,10 @@ for epoch in range(20):
         print(f"step {step} has {len(x)} samples", flush=True)
         while step == 52 and not Path(os.environ.get("READY", ".")).exists():
             time.sleep(0.02)
-        if step >= 52 and not Path(os.environ.get("GO", ".")).exists():
-            time.sleep(100 if step == 79 else 0.3)
+        # The pauses grow, so that a restarted peer catches up before the end on a busy machine too.
+        until = time.monotonic() + (100 if step == 79 else 0.3 * 1.1 ** (step - 52))
+        while step >= 52 and time.monotonic() < until and not Path(os.environ.get("GO", ".")).exists():
+            time.sleep(0.02)
     model.eval()
     with torch.no_grad():
         output = model(torch.zeros(4, 2))
