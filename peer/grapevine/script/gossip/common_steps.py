@@ -90,9 +90,12 @@ class CommonSteps(Participant):
         self._is_outdated = False
         if self.mixed.sum is not None:
             self._applied = max(self._applied, self.count.key)
-        self._poll()
-        if self.skips and time.monotonic() >= self._report_at:
-            self._report()
+        # A script that trains saves its state only before a step. The peer that loads it then runs that step's forward pass with the
+        # right weights, which matters if the script keeps the outputs.
+        if self.skips:
+            self._poll()
+            if time.monotonic() >= self._report_at:
+                self._report()
 
     def end_loop(self) -> None:
         if not self.skips:
