@@ -174,7 +174,11 @@ def test_bad_options_are_refused(value: object, partition: str) -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "options",
-    ["", *(pytest.param(each, marks=RARE) for each in ("--algorithm dpsgd", "--algorithm diloco --local-steps 4"))],
+    [
+        "",
+        pytest.param("--algorithm dpsgd", marks=RARE),
+        pytest.param("--algorithm diloco --local-steps 4", marks=pytest.mark.nightly),
+    ],
 )
 def test_sites_freeze_together_in_a_later_phase_and_after_a_resume(
     options: str, machine: Start, tmp_path: Path

@@ -50,14 +50,10 @@ def finish(sites: list[Machine], home: Path) -> list[str]:
     [
         "--algorithm dpsgd",
         "--partition own",
+        *(pytest.param(f"--algorithm {each}", marks=RARE) for each in ("ring-all-reduce", "relay")),
         *(
-            pytest.param(each, marks=RARE)
-            for each in (
-                "--algorithm ring-all-reduce",
-                "--algorithm relay",
-                "--partition own --algorithm dpsgd",
-                "--algorithm dpsgd --whole-batches",
-            )
+            pytest.param(f"--algorithm dpsgd {each}", marks=pytest.mark.nightly)
+            for each in ("--partition own", "--whole-batches")
         ),
     ],
 )

@@ -89,9 +89,10 @@ def test_only_weights_that_differ_travel_also_if_a_site_has_further_models() -> 
     [
         OWN,
         *(pytest.param(f"{OWN} {each}", marks=RARE) for each in ("--algorithm dpsgd", "--local-steps 4")),
+        *(pytest.param(f"--algorithm {each}", marks=RARE) for each in ("ring-all-reduce", "matcha")),
         *(
-            pytest.param(f"--algorithm {each}", marks=RARE)
-            for each in ("ring-all-reduce", "matcha", "relay", "ad-psgd", "sync-sgd", "choco-sgd")
+            pytest.param(f"--algorithm {each}", marks=pytest.mark.nightly)
+            for each in ("relay", "ad-psgd", "sync-sgd", "choco-sgd")
         ),
         pytest.param("--local-steps 2", marks=RARE),
     ],

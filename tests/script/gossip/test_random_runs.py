@@ -24,7 +24,7 @@ WITH_ROUNDS = (
 
 @pytest.mark.processes
 @pytest.mark.scripts
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(k, marks=pytest.mark.nightly) for k in range(12, 40))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(k, marks=pytest.mark.nightly) for k in range(4, 40))])
 def test_a_run_ends_with_one_model(seed: int, machine: Start, tmp_path: Path) -> None:
     chance = random.Random(seed)
     options = f"--algorithm {(algorithm := chance.choice([*WITH_ROUNDS, 'ad-psgd', 'relay']))}"
