@@ -77,6 +77,17 @@ def start_in(folder: Path, machine: Start, options: str, pace: Path, **variables
     return machine(*words, folder=folder, PACE=str(pace), TEST_REAL_PLANNER="1", **variables)
 
 
+def wait_until_level(first: Machine, late: Machine) -> None:
+    """Wait until the late peer has kept up for several steps. If the first one sped up earlier, it could finish without the other."""
+    level, deadline = set[int](), time.monotonic() + PATIENCE_SECONDS
+    while len(level) < 4 and late.is_running:
+        ahead, behind = (each.output.count("\nstep ") for each in (first, late))
+        if behind >= ahead:
+            level.add(ahead)
+        assert time.monotonic() < deadline, first.output + late.output
+        time.sleep(0.02)
+
+
 def test_the_comparison_finds_each_kind_of_damage() -> None:
     expected = {name: [1.0, 2.0] for name in ("equal", "lost", "emptied", "changed", "not finite")}
     found = {"equal": [1.0, 2.0], "emptied": [], "changed": [1.0, 2.2], "not finite": [1.0, np.nan], "added": [1.0]}
@@ -137,7 +148,7 @@ def test_a_late_peer(engine: str, machine: Start, expected: Results, tmp_path: P
     first.wait_for(f"^step {train.HOLD_STEP}$")
     late = start_in(tmp_path / "late", machine, options, tmp_path / "unhindered")
     late.wait_for(f"^step {train.HOLD_STEP}$")
-    first.wait_for_more("^step ", 3)
+    wait_until_level(first, late)
     (tmp_path / "slow").unlink()
     output = first.finish() + late.finish()
     wrong = differences(results_in(tmp_path / "first"), expected, TOLERANCES[engine])
