@@ -75,6 +75,35 @@ def unpatched(owner: Any, name: str) -> Method:
     return patch.original if patch is not None and (patch.handlers or function is patch.wrapper) else function
 
 
+class Suspension:
+    """A reusable context manager in which a patched method skips its handler, in all threads.
+
+    It only saves time: use it where the handler would pass each call through. It has no effect on a method with several handlers.
+    """
+
+    def __init__(self, owner: type, name: str) -> None:
+        self._key = id(owner), name
+        self._is_enabled = True
+        self._suspended: _Patch | None = None
+
+    def __enter__(self) -> None:
+        patch = _patches.get(self._key)
+        if self._is_enabled and patch is not None and len(patch.handlers) == 1:
+            self._suspended = patch
+            patch.call = patch.original
+
+    def __exit__(self, *_: object) -> None:
+        if (patch := self._suspended) is not None:
+            self._suspended = None
+            if patch.handlers:
+                patch.call = [*patch.handlers.values()][-1][1]
+
+    def disable(self) -> None:
+        """Restore the handler, and never skip it again."""
+        self._is_enabled = False
+        self.__exit__()
+
+
 def calling_frame() -> FrameType:
     """In a handler, return the frame that called it, not counting the wrapper. Without such a frame, return the outermost one."""
     frame = sys._getframe(1)

@@ -107,6 +107,7 @@ views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = _fin
 )
 #: Takes the targets, and then the sources.
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = _find("torch:_foreach_copy_")
+add_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = _find("torch:_foreach_add_")
 make_wrapper_subclass: Final[Callable[..., Any]] = _find("torch:Tensor._make_wrapper_subclass")
 is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
     "torch.utils._python_dispatch:is_traceable_wrapper_subclass"
@@ -158,6 +159,14 @@ running_node: Final[Callable[[], Any]] = _find("torch:_C._current_autograd_node"
 backward_keeps_graph: Final[Callable[[], bool]] = _find("torch:_C._autograd._get_current_graph_task_keep_graph")
 #: Returns False inside `autograd.grad`, and inside `backward` with `inputs`.
 backward_reaches_all_leaves: Final[Callable[[], bool]] = _find("torch:autograd._is_checkpoint_valid")
+
+
+def accumulation_hooks(parameters: Sequence[Any]) -> list[dict[int, Callable[[Tensor], None]]]:
+    """Return each parameter's table of the hooks that run after its gradient is accumulated. torch uses no negative keys."""
+    for each, (_, table) in zip(parameters, map(gradient_hooks_of, parameters), strict=True):
+        if table is None:
+            each.register_post_accumulate_grad_hook(lambda _: None).remove()
+    return [table for _, table in map(gradient_hooks_of, parameters)]
 
 
 def _probe_saved_tensors_hooks(_: bool) -> object:

@@ -74,10 +74,14 @@ class DriftDetector:
 
     def record_step(self, parameters: Sequence[Tensor], num_optimizers: int) -> None:
         """Record an optimizer step on these parameters, outside a fast-forward."""
-        was_computed_locally = self.has_replicated_call or any(
-            id(each) not in self._all_reduced and each.grad is not None for each in parameters
-        )
-        self._all_reduced.difference_update(map(id, parameters))
+        ids = [*map(id, parameters)]
+        others = [
+            each
+            for key, each in zip(ids, parameters, strict=True)
+            if key not in self._all_reduced and each.grad is not None
+        ]
+        was_computed_locally = self.has_replicated_call or bool(others)
+        self._all_reduced.difference_update(ids)
         if parameters:
             last = parameters[-1]
             if not last.is_cpu:

@@ -30,7 +30,7 @@ from grapevine.script.global_hooks import (
     hooked,
 )
 from grapevine.script.group_of_one import refuse_other_parallelism
-from grapevine.script.patching import Method, patched, replaced_code
+from grapevine.script.patching import Method, Suspension, patched, replaced_code
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.calls.dispatch import ShardableCall, run_forward
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
@@ -58,6 +58,7 @@ from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
 from grapevine.script.shared_calls.tensors.trees import FlatTree, OpaqueValue, flatten_tree, unwrapped
+from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.read_hooks import seen_reads
 from grapevine.script.state.scope import JoinScope, join_scope
 from grapevine.system.torch_internals import (
@@ -125,6 +126,7 @@ class TorchHooks:
         self._loss: Tensor | None = None
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
+        self._unhooked = Suspension(nn.Module, "__call__")
         self._is_trainer_patched = False
         self._step_began_at = 0.0
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
@@ -299,6 +301,7 @@ class TorchHooks:
             signature.sharding_spec = ShardingSpec(ARGUMENTS)
         elif call.is_check_due:
             self._begin_training(call)
+            self._watch_compiler()
             call.run_due_check(self._scheduler)
         return call
 
@@ -368,6 +371,7 @@ class TorchHooks:
         if call.is_training and not fast_forward.optimizers.all() and not communicator.positions.is_nested:
             self._begin_step_without_optimizer(call.signature)
         fast_forward.before_call(position, is_between_passes=not pending)
+        call.unhooked = self._unhooked
         return run_forward(call, position)
 
     # Backward passes and optimizer steps
@@ -417,7 +421,7 @@ class TorchHooks:
             pending.step()
             pending.compressing.record_step(optimizer)
             self._rng_history.step()
-            self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
+            self._unread.before_step(parameters_of(optimizer))
             self._forget_steps_without_optimizer()
             fast_forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
@@ -546,6 +550,7 @@ class TorchHooks:
 
     def _before_compiling(self) -> None:
         """All-reduce eagerly from now on, because compiled script code, such as an optimizer step, can read `.grad` unnoticed."""
+        self._unhooked.disable()  # compiled code guards on the handler, and would be compiled with and without it
         if self.is_active and self._parts is not None and self._parts.communicator.is_in_script_code():
             pending = self._parts.gradients
             pending.is_eager = True

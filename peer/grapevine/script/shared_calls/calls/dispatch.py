@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 import traceback
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any, Final
 
@@ -51,7 +52,10 @@ class ShardableCall(ABC):
         is_training: Whether it records an autograd graph.
         position: Its position in the log.
         num_computing: The number of samples that this peer last started to compute, for handling out-of-memory errors.
+        unhooked: A context in which calls of submodules skip the engine's hook.
     """
+
+    unhooked: AbstractContextManager[None] = nullcontext()
 
     def __init__(
         self,
@@ -202,7 +206,7 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
         call.wait_for_device()
     began = time.monotonic()
     call.num_computing = call.rows
-    with communicator.inside(account):
+    with communicator.inside(account), call.unhooked:
         result, data = call.run_replicated() if call.is_pure else (call.run_unchanged(), None)
         call.wait_for_device()
     seconds = time.monotonic() - began
@@ -234,7 +238,7 @@ def _bypass(call: ShardableCall, position: Position) -> Any:
     communicator = call.communicator
     if call.is_training:
         communicator.profiler.replicated_forward_seconds.setdefault(call.signature, 0.0)
-    with communicator.inside(replicated_account(call.signature)):
+    with communicator.inside(replicated_account(call.signature)), call.unhooked:
         result = call.run_unchanged()
     communicator.profiler.add_rows(call.num_samples, call.num_samples, is_training=call.is_training)
     communicator.drift.record_replicated_call()
@@ -288,7 +292,7 @@ def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Repl
         if (rows := rows_of(shard_sizes)[shard]) not in done:
             began = time.monotonic()
             call.num_computing = len(rows)
-            with communicator.profiler.breakdown.on("shards again" if done else "shards"):
+            with communicator.profiler.breakdown.on("shards again" if done else "shards"), call.unhooked:
                 done[rows] = call.shard(rows)
             seconds = time.monotonic() - began
             fraction = len(rows) / call.rows

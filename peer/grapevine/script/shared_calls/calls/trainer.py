@@ -220,8 +220,8 @@ class TrainerStep(ShardableCall):
                 if (computed := self._own.pop(rows, None)) is None:
                     with self._isolated(gradients):
                         self._compute(rows)
-                for parameter, gradient in (computed or {}).items():
-                    gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
+                for key, gradient in (computed or {}).items():
+                    gradients[key] = gradients[key].add_(gradient) if key in gradients else gradient
 
         if sources:
             if self.communicator.is_up_to_date:

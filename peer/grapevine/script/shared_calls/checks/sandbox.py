@@ -158,7 +158,7 @@ class Sandbox:
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
         given = flatten_tree(arguments)
         first = internals.next_node_number()
-        gradients: dict[Tensor, Tensor] = {}
+        gradients: dict[int, Tensor] = {}
         others = flatten_tree((arguments[0][1:], arguments[1]))
         tracer = OperatorTracer(
             self._copies, [each for each in tensors_of(given) if each.dim()], options.random_value, options.jitters
@@ -209,7 +209,7 @@ class Sandbox:
             raise NotShardable(tracer.obstacle or HAS_SIDE_EFFECTS)
         zeros = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
         owners = () if options.grad_outputs_fn is None else (*self._trained, *inputs)
-        sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in owners])
+        sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in map(id, owners)])
         values = [each.detach().as_subclass(Tensor) for each in results]
         return RunResult(
             values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, duplicate_outputs(results)

@@ -338,4 +338,4 @@ def _read_state_file(path: Path) -> dict[str, Any] | None:
 
 def _versions(optimizers: Iterable[Optimizer]) -> int:
     """Return the sum of the parameters' version counters, which changes with every in-place update."""
-    return sum(version_of(each) for optimizer in optimizers for each in parameters_of(optimizer))
+    return sum(sum(map(version_of, parameters_of(optimizer))) for optimizer in optimizers)

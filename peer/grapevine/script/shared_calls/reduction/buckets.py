@@ -9,11 +9,13 @@ an all-reduce in progress, not a CUDA stream.
 
 from __future__ import annotations
 
+import math
 import time
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from operator import attrgetter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import takewhile
 from typing import Any, Final
 
 import torch
@@ -23,8 +25,9 @@ from grapevine.protocols.shared_calls.messages import FAILED, Role
 from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.all_reduce_request import StreamedAllReduce
 from grapevine.script.shared_calls.link import DaemonLink
-from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
+from grapevine.script.shared_calls.reduction.gradient_layout import GradientLayout, Gradients, get_grads
 from grapevine.script.shared_calls.reduction.group import BaseGroup, GroupFailed
+from grapevine.system.torch_internals import accumulation_hooks
 
 #: The target number of buckets. Their size is clamped to the range from MIN_BYTES to MAX_BYTES.
 NUM_BUCKETS: Final = 16
@@ -32,6 +35,8 @@ MIN_BYTES: Final = 1 << 18
 MAX_BYTES: Final = 25 << 20
 #: On the CPU, a bucket only saves the time of its own transfer, so it is larger.
 MIN_CPU_BYTES: Final = 1 << 22
+#: The key in a parameter's table of hooks. A hook with a handle would look like a change that the script made to its model.
+HOOK_KEY: Final = -1
 
 
 class GradientBuckets:
@@ -80,12 +85,12 @@ class GradientBuckets:
         self._waiting = deque(_bucket_ranges(layout, min_bytes))  # not flattened yet
         self._reducing: deque[tuple[slice, Any]] = deque()
         self._copying: deque[tuple[slice, Any]] = deque()
-        self._numbers = {each: number for number, each in enumerate(layout.parameters)}
+        self._accumulated: list[Tensor] = []  # the parameters whose hooks ran, until they are in `_ready`
         self._ready: Gradients = {}
-        self._num_ready = self._num_flattened = 0  # parameters at the beginning of the layout
+        self._num_flattened = 0  # parameters at the beginning of the layout
         self._num_returned = 0  # elements of the result received so far
-        with self._guarded():
-            if self._group is not None:
+        if self._group is not None:
+            with self._guarded():
                 self._group.start(self._flat.device)
 
     @contextmanager
@@ -110,37 +115,51 @@ class GradientBuckets:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Send each bucket as soon as the backward pass inside a `with` block has computed it."""
-        with self.abort_on_error(), ExitStack() as hooks:
-            if len(self._waiting) > 1:
-                for each in filter(attrgetter("requires_grad"), self._layout.parameters):
-                    handle = each.register_post_accumulate_grad_hook(self._on_gradient_ready)  # type: ignore[no-untyped-call]
-                    hooks.callback(handle.remove)
+        parameters = self._layout.parameters
+        ends = [bisect_left(self._layout.stops, part.stop) for part in self._waiting][:-1]
+        # Python code runs only for the last two parameters of a bucket. Autograd finishes a weight and its bias in either order.
+        last = {number for end in ends for number in (end - 1, end)}
+        watched = {number: each for number, each in enumerate(parameters if ends else ()) if each.requires_grad}
+        tables = accumulation_hooks([*watched.values()])
+        for number, table in zip(watched, tables, strict=True):
+            table[HOOK_KEY] = self._send_complete_buckets if number in last else self._accumulated.append
+        try:
             yield
+        except BaseException:
+            self._abort()
+            raise
+        finally:
+            for table in tables:
+                del table[HOOK_KEY]
 
-    def _on_gradient_ready(self, parameter: Tensor) -> None:
-        """Mark a parameter's gradient as ready, and send the buckets that it completes."""
+    def _collect_gradients(self) -> None:
+        """Mark the gradients that were accumulated since the last call as ready."""
+        new = dict(zip(map(id, self._accumulated), get_grads(self._accumulated), strict=True))
+        self._accumulated.clear()
+        if not new.keys().isdisjoint(self._layout.ids[: self._num_flattened]):
+            self.sent_stale_gradient = True
+        self._ready |= {key: each for key, each in new.items() if each is not None}
+
+    def _send_complete_buckets(self, parameter: Tensor) -> None:
+        """Mark a parameter's gradient as ready, and send the buckets that are complete."""
         layout = self._layout
         began = time.monotonic()
-        if self._numbers[parameter] < self._num_flattened:
-            self.sent_stale_gradient = True
-        if (gradient := GRAD.__get__(parameter)) is not None:
-            self._ready[parameter] = gradient
-        while self._num_ready < len(layout.parameters) and layout.parameters[self._num_ready] in self._ready:
-            self._num_ready += 1
-        is_full = self._num_ready and layout.stops[self._num_ready - 1] >= self._waiting[0].stop
-        if is_full and not self._has_failed and self.stream.role():
+        self._accumulated.append(parameter)
+        self._collect_gradients()
+        stop = len([*takewhile(self._ready.__contains__, layout.ids)])
+        if stop and layout.stops[stop - 1] >= self._waiting[0].stop and not self._has_failed and self.stream.role():
             with self._guarded(), torch.no_grad():
-                self._flatten(self._ready, self._num_ready)
-                self._send(layout.stops[self._num_ready - 1])
+                self._flatten(self._ready, stop)
+                self._send(layout.stops[stop - 1])
                 self._advance_pipeline(waits=False)
         if self._flat.is_cpu:
             self.hook_seconds += time.monotonic() - began
 
     # the stages
 
-    def _flatten(self, gradients: Mapping[Tensor, Tensor], stop: int) -> None:
+    def _flatten(self, gradients: Gradients, stop: int) -> None:
         """Copy the remaining gradients before parameter index `stop` into the flat buffer."""
-        self._layout.write(gradients, self._flat, range(self._num_flattened, stop))
+        self._layout.write(gradients, self._flat, slice(self._num_flattened, stop))
         self._num_flattened = stop
 
     def _send(self, stop: int) -> None:
@@ -204,6 +223,7 @@ class GradientBuckets:
             False if the all-reduce failed or its result is not finite.
         """
         layout = self._layout
+        self._collect_gradients()
         with self._guarded():
             if not self._has_failed:
                 self._flatten(gradients, len(layout.parameters))
@@ -218,12 +238,11 @@ class GradientBuckets:
             return False
         if self._staging is not None:
             self._staging.join()
-        check = torch.cat([self._flat.sum(0, keepdim=True).float(), layout.flags(self._flat).float()]).cpu()
+        total, *flags = torch.cat([self._flat.sum(0, keepdim=True), layout.flags(self._flat)]).cpu().tolist()
         # If another process aborted, the backend may complete its collectives with arbitrary values.
-        is_finite = bool(check.isfinite().all())
-        is_valid = is_finite and (self._group is None or self._group.is_intact())
+        is_valid = math.isfinite(total) and (self._group is None or self._group.is_intact())
         if is_valid:
-            layout.add_to_grad(self._flat, check[1:].tolist(), gradients)
+            layout.add_to_grad(self._flat, flags, gradients)
         return is_valid
 
     def _receive(self) -> None:

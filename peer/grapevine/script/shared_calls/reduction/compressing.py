@@ -83,7 +83,7 @@ class GradientCompressor:
             return None
         self._num_sums += 1
         self._codecs = {key: each for key, each in self._codecs.items() if each[0] + MAX_AGE >= self._num_sums}
-        key = (self._phase, *map(id, layout.parameters), *layout.stops)
+        key = (self._phase, *layout.ids, *layout.stops)
         shapes = [each.shape for each in layout.parameters]
         codec = self._codecs[key][1] if key in self._codecs else LowRankCodec(shapes, self._communicator.ratio)
         self._codecs[key] = self._num_sums, codec
@@ -119,14 +119,14 @@ class GradientCompressor:
             if loaded != set(peers):
                 codec.unload()
                 compute(peers)
-                codec.load([*map(gradients.get, layout.parameters)], self.scale)
+                codec.load([*map(gradients.get, layout.ids)], self.scale)
                 loaded.clear()
                 loaded.update(peers)
             flat = vector[:size] if device == vector.device else vector.new_empty(size, device=device)
             write(flat)
             vector[:size] = flat
             if size < len(vector):
-                vector[size:] = vector.new_tensor([each in gradients for each in layout.parameters])
+                vector[size:] = vector.new_tensor([key in gradients for key in layout.ids])
 
         def exchange(
             label: object, write: Callable[[Tensor], object], size: int, num_flags: int
@@ -161,8 +161,8 @@ class GradientCompressor:
                 if not has_own:
                     codec.unload()
                 targets = [
-                    None if not flag else gradients[each] if each in gradients else torch.empty_like(each)
-                    for each, flag in zip(layout.parameters, vector[second:].tolist(), strict=True)
+                    None if not flag else gradients[key] if key in gradients else torch.empty_like(each)
+                    for key, each, flag in zip(layout.ids, layout.parameters, vector[second:].tolist(), strict=True)
                 ]
                 codec.read_second(upload(vector, device), targets, is_finite=math.isfinite(vector.sum()))
         self._lost_at = communicator.position if vector is None and communicator.is_up_to_date else ()
@@ -188,7 +188,7 @@ class GradientCompressor:
             {owner: rows for owner, rows in request.rows.items() if owner not in computed}
         )
         compute([*request.rows])
-        _add_to_grad(layout.parameters, [*map(gradients.get, layout.parameters)])
+        _add_to_grad(layout.parameters, [*map(gradients.get, layout.ids)])
         return True
 
     def _fingerprint(self, uncompressed: AllReduceRequest) -> Fingerprint:

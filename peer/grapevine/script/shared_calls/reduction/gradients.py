@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import torch
@@ -28,7 +28,13 @@ from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.buckets import GradientBuckets
 from grapevine.script.shared_calls.reduction.compressing import GradientCompressor
-from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, GradientLayout, Gradients
+from grapevine.script.shared_calls.reduction.gradient_layout import (
+    GradientLayout,
+    Gradients,
+    VectorFormat,
+    get_grads,
+    set_grads,
+)
 from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
@@ -40,37 +46,35 @@ from grapevine.system.torch_internals import storage_id, storage_use_count
 #: their number.
 MAX_BYTES: Final = 1 << 28
 MAX_PASSES: Final = 256
+#: The vector formats of this many sets of parameters are cached.
+NUM_FORMATS: Final = 4
 
 
 @contextmanager
 def captured(parameters: Sequence[Tensor], gradients: Gradients) -> Iterator[None]:
     """Inside a `with` block, backward passes add to these gradients instead of `.grad`."""
-    before = [GRAD.__get__(each) for each in parameters]
-    for each in parameters:
-        GRAD.__set__(each, gradients.get(each))
+    ids = [*map(id, parameters)]
+    before = get_grads(parameters)
+    set_grads(parameters, map(gradients.get, ids))
     try:
         yield
     finally:
-        for each, old in zip(parameters, before, strict=True):
-            if (gradient := GRAD.__get__(each)) is not None:
-                gradients[each] = gradient
-            GRAD.__set__(each, old)
-
-
-def _references(parameter: Tensor) -> tuple[int, int]:
-    """Return the reference counts of a parameter's gradient and of its storage."""
-    gradient = GRAD.__get__(parameter)
-    if gradient is None or gradient.layout is not torch.strided:
-        return 0, 0
-    return sys.getrefcount(gradient), storage_use_count(storage_id(gradient.untyped_storage()))
+        gradients |= {key: each for key, each in zip(ids, get_grads(parameters), strict=True) if each is not None}
+        set_grads(parameters, before)
 
 
 def _are_held(parameters: Iterable[Tensor]) -> bool:
     """Return whether the script holds a reference to a gradient, through which it could read it without accessing `.grad`."""
-    probe = torch.zeros((), device="cpu")
+    gradients = [each for each in get_grads(parameters) if each is not None and each.layout is torch.strided]
+    if not gradients:
+        return False
+    probe = torch.zeros((), device="cpu")  # its gradient has the usual reference counts
     probe.grad = torch.zeros((), device="cpu")
-    usual = _references(probe)
-    return any(found[0] > usual[0] or found[1] > usual[1] for found in map(_references, parameters))
+    gradients.append(probe.grad)
+    references = [*map(sys.getrefcount, gradients)]
+    storages = [*map(Tensor.untyped_storage, gradients)]
+    users = [*map(storage_use_count, map(storage_id, storages))]
+    return max(references) > references[-1] or max(users) > users[-1]
 
 
 class BackwardPass(NamedTuple):
@@ -116,6 +120,7 @@ class PendingGradients:
         self.compressing = GradientCompressor(communicator)
         self._communicator = communicator
         self._streaming = GradientStreamer(communicator, group, network)
+        self._format_of = lru_cache(NUM_FORMATS)(VectorFormat)
         self._passes: list[BackwardPass] = []
         self._seconds = 0.0  # the compute time of this peer's shards in the pending passes
         self._last_seconds = 0.0  # the compute time of the last pass
@@ -162,7 +167,7 @@ class PendingGradients:
             self._restore_local_gradients()
             opened = None
             # Overlap only if this pass covers all pending parameters. Another thread could be writing the gradients of the others.
-            layout = _layout_of(passes) if may_stream and backward.parameters else None
+            layout = self._layout_of(passes) if may_stream and backward.parameters else None
             if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
                 opened = self._streaming.open(
                     layout, self._describe_all_reduce(passes, layout, self._seconds + self._last_seconds)
@@ -231,6 +236,8 @@ class PendingGradients:
 
     def limit(self) -> None:
         """All-reduce early if the retained passes exceed `MAX_PASSES` or `MAX_BYTES`."""
+        if not self._passes:
+            return
         if len(self._passes) >= MAX_PASSES or sum(each.num_bytes for each in self._passes) > MAX_BYTES:
             self.all_reduce()
 
@@ -260,7 +267,7 @@ class PendingGradients:
         ):
             try:
                 self._restore_local_gradients()
-                layout = _layout_of(self._passes)
+                layout = self._layout_of(self._passes)
                 total = self._describe_all_reduce(self._passes, layout, self._seconds)
                 if (codec := self.compressing.codec_for(layout)) is not None:
                     if not self.compressing.all_reduce(
@@ -290,7 +297,7 @@ class PendingGradients:
         passes = self._passes
         self.discard()
         communicator.positions.next_all_reduce()
-        codec = self.compressing.codec_for(_layout_of(passes)) if communicator.ratio else None
+        codec = self.compressing.codec_for(self._layout_of(passes)) if communicator.ratio else None
         if codec is not None and codec.sizes[0]:
             communicator.positions.next_all_reduce()
         for one in passes:
@@ -334,10 +341,11 @@ class PendingGradients:
         self, passes: Sequence[BackwardPass], layout: GradientLayout, seconds: float
     ) -> AllReduceRequest:
         """Describe the all-reduce of these passes."""
-        rows = Counter[int]()
+        rows = dict[int, int]()
         gradients = self.own
         for one in passes:
-            rows.update(one.rows)
+            for peer, count in one.rows.items():
+                rows[peer] = rows.get(peer, 0) + count
         compute = self._make_compute(passes)
 
         def fill(peers: Sequence[int], vector: Tensor) -> None:
@@ -345,7 +353,7 @@ class PendingGradients:
             # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
             is_direct = layout.is_streamed or layout.device in (None, vector.device)
             flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
-            layout.write(gradients, flat, range(len(layout.parameters)))
+            layout.write(gradients, flat)
             if not is_direct:
                 vector.copy_(flat)
             layout.write_flags(gradients, vector)
@@ -377,7 +385,9 @@ class PendingGradients:
             one.signature.costs.gradient_bytes += num_bytes / len(passes)
         self.discard()
 
-
-def _layout_of(passes: Sequence[BackwardPass]) -> GradientLayout:
-    """Return the layout for the distinct parameters of these passes."""
-    return GradientLayout(list({id(each): each for one in passes for each in one.parameters}.values()))
+    def _layout_of(self, passes: Sequence[BackwardPass]) -> GradientLayout:
+        """Return the layout for the distinct parameters of these passes."""
+        distinct: dict[int, Tensor] = {}
+        for one in passes:
+            distinct.update(zip(map(id, one.parameters), one.parameters, strict=True))
+        return GradientLayout([*distinct.values()], self._format_of)
