@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -26,8 +27,11 @@ class Feed(Protocol):
     def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
         """Handle the request for batch `number`. To load it in the worker, call `send` with `number` and the argument for `fetch`."""
 
-    def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
-        """Return a replacement for the worker's result, or None. In the latter case, the request must have been sent to the worker."""
+    def substitute(self, number: int, pin: Callable[[Any], Any] | None) -> object | None:
+        """Return a replacement for the worker's result, or None. In the latter case, the request must have been sent to the worker.
+
+        `pin` is None if the loader does not pin its batches.
+        """
 
     def deliver(self, number: int, result: Any) -> Any:
         """Extract the batch from the result of a worker or of `substitute`."""
@@ -44,15 +48,7 @@ def fed_iterator(loader: DataLoader[Any], feed: Feed) -> Any:
     return _WithWorkers(loader, feed)
 
 
-class _Pinning:
-    _pin_memory: bool
-    _pin_memory_device: str | None
-
-    def _pin(self, batch: Any) -> Any:
-        return pin_batch(batch, self._pin_memory_device) if self._pin_memory else batch
-
-
-class _InProcess(_Pinning, SingleProcessIterator):  # type: ignore[misc]
+class _InProcess(SingleProcessIterator):  # type: ignore[misc]
     def __init__(self, loader: DataLoader[Any], feed: Feed) -> None:
         self._feed = feed
         super().__init__(loader)
@@ -61,8 +57,11 @@ class _InProcess(_Pinning, SingleProcessIterator):  # type: ignore[misc]
         with self._feed.timed():
             return self._feed.fetch(self._dataset_fetcher, self._next_index(), self._pin)
 
+    def _pin(self, batch: Any) -> Any:
+        return pin_batch(batch, self._pin_memory_device) if self._pin_memory else batch
 
-class _WithWorkers(_Pinning, MultiProcessIterator):  # type: ignore[misc]
+
+class _WithWorkers(MultiProcessIterator):  # type: ignore[misc]
     _index_queues: list[Any]
 
     def __init__(self, loader: DataLoader[Any], feed: Feed) -> None:
@@ -86,7 +85,8 @@ class _WithWorkers(_Pinning, MultiProcessIterator):  # type: ignore[misc]
             self._feed.submit(number, indices, worker, queues[worker].put)
 
     def _get_data(self) -> Any:
-        result = self._feed.substitute(self._rcvd_idx, self._pin)
+        pin = partial(pin_batch, device=self._pin_memory_device) if self._pin_memory else None
+        result = self._feed.substitute(self._rcvd_idx, pin)
         return super()._get_data() if result is None else (self._rcvd_idx, result)
 
     def _next_data(self) -> Any:

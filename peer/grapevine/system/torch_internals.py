@@ -279,7 +279,7 @@ _field("torch.utils.data._utils.fetch:_IterableDatasetFetcher.dataset_iter")
 _field("torch.utils.data._utils.fetch:_IterableDatasetFetcher.ended")
 MapFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_MapDatasetFetcher")
 GET_ITERATOR: Final = _member("torch.utils.data:DataLoader._get_iterator")
-pin_batch: Final[Callable[[Any, str | None], Any]] = _find("torch.utils.data._utils.pin_memory:pin_memory")
+pin_batch: Final[Callable[..., Any]] = _find("torch.utils.data._utils.pin_memory:pin_memory")
 # loader_internals.py derives from these two classes.
 _SINGLE: Final = "torch.utils.data.dataloader:_SingleProcessDataLoaderIter"
 _MULTI: Final = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"

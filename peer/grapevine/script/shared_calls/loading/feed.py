@@ -12,11 +12,13 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import numpy
+import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -96,6 +98,7 @@ class _Task:
         key: Identifies it in the log.
         send: Passes it to its worker. None once the worker has it, or does not need it.
         logged: Its description in the log, once `is_looked_up`.
+        pinned: The batch from the host's first peer, if a background thread receives and pins it.
     """
 
     indices: Any
@@ -105,6 +108,7 @@ class _Task:
     ticket: BatchId | None
     logged: LoadedBatch | None = None
     is_looked_up: bool = False
+    pinned: Future[LoadedBatch | None] | None = None
 
 
 class _Skipped(NamedTuple):
@@ -133,6 +137,8 @@ class BatchFeed:
         self._num_fetched = 0
         self._last_seconds = 0.0
         self._last_ticket: BatchId | None = None
+        self._pin: Callable[[Any], Any] | None = None
+        self._pin_thread: ThreadPoolExecutor | None = None
 
     def _key(self, number: int, indices: Any) -> int:
         return number_of(self._history.name, number, _plain(indices))
@@ -196,7 +202,7 @@ class BatchFeed:
         if not self._history.is_substituted:
             self._send_all()
 
-    def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
+    def substitute(self, number: int, pin: Callable[[Any], Any] | None) -> object | None:
         """Return a batch from the log or from the host's first peer, or None if the loader's own worker must load it."""
         task = self._tasks.get(number)
         history = self._history
@@ -210,10 +216,12 @@ class BatchFeed:
             self._cancel(task, skipped[1])
             return _Skipped(skipped[0])
         if self._host is not None and self._host.is_receiver and task.ticket is not None:
-            loaded: LoadedBatch | None = self._host.take(task.ticket, WAIT_SECONDS + WAIT_FACTOR * self._last_seconds)
+            self._pin = pin
+            deadline = self._deadline()
+            loaded = (task.pinned and task.pinned.result()) or self._receive(task.ticket, deadline)
             if loaded is not None:
                 self._cancel(task, decode(loaded.changes))
-                return loaded._replace(batch=pin(loaded.batch))
+                return loaded
         history.is_substituted = False
         self._send_all()
         return None
@@ -236,7 +244,27 @@ class BatchFeed:
                 skipping.record_loaded(history, task.key, result, task.logged)
                 if task.logged is not None and skipping.would_skip(history):
                     history.is_substituted = True
+            if self._pin is not None and is_published and number + 1 in self._tasks:
+                self._pin_ahead(self._tasks[number + 1])
         return result.batch
+
+    def _deadline(self) -> float:
+        return time.monotonic() + WAIT_SECONDS + WAIT_FACTOR * self._last_seconds
+
+    def _receive(self, ticket: BatchId, deadline: float) -> LoadedBatch | None:
+        """Return a batch of the host's first peer, pinned if the loader asks for that. Return None if it does not arrive."""
+        assert self._host is not None
+        loaded: LoadedBatch | None = self._host.take(ticket, deadline - time.monotonic())
+        return loaded if loaded is None or self._pin is None else loaded._replace(batch=self._pin(loaded.batch))
+
+    def _pin_ahead(self, task: _Task) -> None:
+        """Receive and pin a batch while the script trains on the previous one."""
+        if task.send is None or task.ticket is None:
+            return
+        if self._pin_thread is None:
+            device = torch.accelerator.current_device_index()
+            self._pin_thread = ThreadPoolExecutor(1, "pin batches", _prepare_pin_thread, (device,))
+        task.pinned = self._pin_thread.submit(self._receive, task.ticket, self._deadline())
 
     def _forget_before(self, number: int) -> None:
         """Drop the tasks that gave no batch, because the dataset raised an error or the worker's stream had ended."""
@@ -281,6 +309,11 @@ class BatchFeed:
         if skipping is None:  # the script may get this batch after its first step
             return may_be_slow
         return skipping.has_log and (may_be_slow or skipping.is_behind)
+
+
+def _prepare_pin_thread(device: int) -> None:
+    torch.set_num_threads(1)  # for this thread only
+    torch.accelerator.set_device_index(device)  # otherwise pinning creates a context on the first GPU
 
 
 def _plain(indices: Any) -> Any:

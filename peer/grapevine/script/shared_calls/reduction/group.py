@@ -20,6 +20,7 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.cuda import nccl
 
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import gloo_options, set_timeout
@@ -28,8 +29,18 @@ from grapevine.system.torch_internals import gloo_options, set_timeout
 SWITCH: Final = "GRAPEVINE_GROUP"
 #: The timeout for connecting the group, and for its test all-reduce.
 START_SECONDS: Final = 30.0
-#: The backend's own timeout. It exceeds every wait in this module, because NCCL terminates the process when it expires.
+#: The backend's own timeout. It exceeds every wait in this module.
 BACKEND_SECONDS: Final = 600.0
+#: With any of these, torch's watchdog or its monitor ends the process after an error of NCCL.
+FATAL_NCCL_SWITCHES: Final = (
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+    "TORCH_NCCL_ENABLE_MONITORING",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT",
+)
+#: The timeout for a call of a non-blocking communicator. torch's default is 30 minutes.
+NCCL_CALL_SECONDS: Final = 60
+#: The non-blocking communicators of this version hang at random (https://github.com/pytorch/pytorch/pull/154055).
+BLOCKING_NCCL: Final = (2, 26)
 POLL_SECONDS: Final = 2e-4
 LATE: Final = "a process did not answer in time"
 
@@ -140,7 +151,7 @@ class HostGroup(BaseGroup):
                 self.wait(self.all_reduce(probe), START_SECONDS)
                 probe_results.extend(probe.tolist())
 
-        # NCCL connects in its first operation, and has no time limit there.
+        # NCCL connects in its first operation, and a blocking communicator has no time limit there.
         thread = threading.Thread(target=begin, name="start the group", daemon=True)
         thread.start()
         thread.join(START_SECONDS)
@@ -193,10 +204,20 @@ def make_backend(device: torch.device, store: Any, rank: int, size: int, address
         options = gloo_options(make, address)
         set_timeout(options, timedelta(seconds=START_SECONDS))
     else:
-        os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"  # otherwise an error ends the process
         options = make.Options()
+        if device.type == "cuda":
+            _configure_nccl(options)
         set_timeout(options, timedelta(seconds=BACKEND_SECONDS))
     return make(store, rank, size, options)
+
+
+def _configure_nccl(options: Any) -> None:
+    """Let this process survive the failure of another one."""
+    os.environ.update(dict.fromkeys(FATAL_NCCL_SWITCHES, "0"))
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(NCCL_CALL_SECONDS))
+    # The abort of a blocking communicator can hang. Builds with an old NCCL have no other kind.
+    if hasattr(options, "config"):
+        options.config.blocking = int(nccl.version()[:2] == BLOCKING_NCCL)  # type: ignore[no-untyped-call]
 
 
 def _backend_class(device: torch.device) -> Any:

@@ -64,7 +64,11 @@ class NetworkGroup(BaseGroup):
         self._buffer: Tensor | None = None
         hosts = [plan.hosts[slot], *plan.hosts.values()]
         self.thread = threading.Thread(target=self._run, args=[hosts], name="process group", daemon=True)
-        self.thread.start()
+
+    def connect(self) -> None:
+        """Start to connect, unless that has happened."""
+        if self.thread.ident is None:
+            self.thread.start()
 
     def _run(self, hosts: list[str]) -> None:
         """Connect the backend, wait until the group is closed, and release the backend."""
@@ -173,6 +177,7 @@ class TrustedNetwork:
             return offer._replace(state="unavailable")
         if group is None:
             return offer
+        group.connect()
         offer = offer._replace(number=group.plan.number, size=len(group.plan.hosts))
         return offer._replace(state="ready") if group.is_ready else offer._replace(items=group.store.published)
 
@@ -182,12 +187,19 @@ class TrustedNetwork:
             if self._group is not None:
                 self._group.close()
             self._group = NetworkGroup(plan, slot, device)
+            if device.type == "cpu":  # NCCL waits for the next offer, because this all-reduce may use the host's group
+                self._group.connect()
         self._group.store.receive(plan.items)
         self._num_plans = 0 if plan.is_ready else self._num_plans + 1
         if plan.is_ready:
             self.selected = self._group
             if not self._group.num_sums:
                 print_notice(f"{len(plan.hosts)} peers all-reduce gradients with torch.distributed, without encryption")
+
+    @property
+    def occupies_device(self) -> bool:
+        """Whether the background thread may run a collective on an accelerator. A second NCCL communicator could then deadlock."""
+        return self._group is not None and self._group.device.type != "cpu" and not self._group.is_ready
 
     @property
     def is_ready_soon(self) -> bool:
@@ -198,5 +210,6 @@ class TrustedNetwork:
         """Close the group, and wait briefly for its backend to be released."""
         if self._group is not None:
             self._group.close()
-            self._group.thread.join(RELEASE_SECONDS)
+            if self._group.thread.is_alive():
+                self._group.thread.join(RELEASE_SECONDS)
         self._group = self.selected = None

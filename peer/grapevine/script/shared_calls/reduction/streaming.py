@@ -66,10 +66,11 @@ class GradientStreamer:
             Its buckets, only the stream if this peer does not contribute, or None if no stream could be opened.
         """
         assert layout.device is not None
-        group_size = self._group.size_for(layout.device)
         flat = None
         has_memory = True
         offer = None if self._network is None else self._network.offer(layout.device)
+        is_occupied = self._network is not None and self._network.occupies_device
+        group_size = 0 if is_occupied else self._group.size_for(layout.device)
         has_group = bool(group_size) or (offer is not None and offer.state == "ready")
         if self._communicator.slot in total.rows and (group_size or layout.device.type != "cpu"):
             try:  # a process group accumulates in the vector's dtype, so it gets float32
