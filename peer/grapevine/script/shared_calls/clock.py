@@ -165,13 +165,13 @@ class _PatchedClock:
 
     def __call__(self) -> float:
         """Return the common time if the calling line can affect the training, and otherwise the local time."""
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_dynamo_compiling():
             return self._local()
         caller = sys._getframe().f_back
         if caller is None:
             return self._local()
         path = caller.f_code.co_filename
-        if path in self._libraries:
+        if path in self._libraries or torch.compiler.is_compiling():
             return self._local()
         line = path, caller.f_lineno
         is_common = self._decides.get(line)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -11,6 +12,7 @@ from typing import Any, Final, Protocol
 import numpy
 import torch
 from torch import Tensor
+from torch.compiler import is_dynamo_compiling
 
 from grapevine.script.patching import Method, calling_frame, patched
 from grapevine.script.state.read_keys import OPTIMIZER, module_of
@@ -20,6 +22,8 @@ from grapevine.system.torch_internals import LoaderIterator
 METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
 #: These are methods, and also functions of torch.
 FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
+#: These modules read many values in each step, which never reach the script.
+UNLOGGED_MODULES: Final = ("grapevine.", OPTIMIZER)
 #: Results of other types, such as a tracer's symbols, are not concrete values.
 PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
 
@@ -33,16 +37,22 @@ class ReadObserver(Protocol):
 def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
     """Pass all reads inside a `with` block to the object that `current` returns, if any."""
     is_busy = False  # these methods call each other
+    unlogged_files = set[str | None]()  # those of `UNLOGGED_MODULES`
 
     def replace(name: str, method: Method) -> Method:
         @wraps(method)
         def new(*args: Any, **options: Any) -> Any:
             nonlocal is_busy
-            if name in FUNCTIONS and torch.compiler.is_compiling() and args:  # it no longer knows torch's own function
-                return getattr(torch.ops.aten, name)(*args, **options)
-            if torch.compiler.is_compiling() or is_busy:
+            if name in METHODS and not is_dynamo_compiling():
+                outer = sys._getframe(1).f_back  # the caller of the patch's wrapper
+                if is_busy or outer is None or outer.f_code.co_filename in unlogged_files:
+                    return method(*args, **options)
+            if torch.compiler.is_compiling():  # it no longer knows torch's own functions
+                return (getattr(torch.ops.aten, name) if name in FUNCTIONS and args else method)(*args, **options)
+            if module_of(caller := calling_frame()).startswith(UNLOGGED_MODULES):
+                unlogged_files.add(caller.f_globals.get("__file__"))
                 return method(*args, **options)
-            if module_of(caller := calling_frame()) == OPTIMIZER or (reads := current()) is None:
+            if is_busy or (reads := current()) is None:
                 return method(*args, **options)
             if (scope := join_scope()) is not None and args and scope.is_unrelated_weight(args[0]):
                 return method(*args, **options)

@@ -23,7 +23,7 @@ def _tensors(result: Any) -> list[Tensor]:
     """Return the tensors of a result that can be logged."""
     return [
         plain_alias(leaf)
-        for leaf in tree_leaves(result)
+        for leaf in ([result] if type(result) is Tensor else tree_leaves(result))
         if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter) and has_plain_values(leaf)
         if leaf.layout is torch.strided and not (leaf.is_nested or leaf.is_meta)
     ]
