@@ -76,6 +76,13 @@ def test_a_late_machine_fast_forwards_copies_the_state_and_then_shares_calls(mac
     assert printed("to_host_bytes", outputs[1]) < CONSTANT_BYTES
 
 
+def test_a_sharded_step_synchronizes_once_for_each_of_its_two_exchanges(machine: Start) -> None:
+    output = machine(*QUIET, "--local", "2", TRAIN, "steps=20", "sample=0.015", "busy").finish()
+    assert_as_alone(machine, [output], "steps=20", "busy")
+    syncs = [printed("syncs", output)[int(step)] for step in re.findall(r"^shard (\d+)", output, re.MULTILINE)]
+    assert not IS_FAKE or median(syncs) <= 2, syncs
+
+
 def test_a_split_loader_has_the_result_of_one_machine_with_few_copies_and_its_own_noise(
     machine: Start, tmp_path: Path
 ) -> None:

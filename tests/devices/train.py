@@ -1,11 +1,12 @@
 """An ordinary training script for the device. It prints its results as lines "NAME JSON".
 
-Usage: train.py [steps=N] [sample=SECONDS] [after=FILE] [blocking] [default_device] [slow_gradients] [slow_uploads] [open_end]
+Usage: train.py [steps=N] [sample=SECONDS] [after=FILE] [blocking] [default_device] [slow_gradients] [slow_uploads] [open_end] [busy]
 
 It has what scripts on GPUs have: channels_last, a fused optimizer, and a frozen layer and a constant buffer that are larger than the rest.
 sample: the time of the device for each sample. after: begin when this file exists. The script creates "step-N" after each step, and
 "awaits-FILE". blocking: the model waits for the device. slow_gradients: on the fake device, a copy of the gradient takes 40 ms.
-slow_uploads: the same with 400 ms, only in the step of the optimizer. open_end: the test can end the training early."""
+slow_uploads: the same with 400 ms, only in the step of the optimizer. open_end: the test can end the training early.
+busy: it clips the gradients, and the device has queued work in each part of the step."""
 
 from __future__ import annotations
 
@@ -48,6 +49,11 @@ class Model(nn.Module):
         return result
 
 
+def keep_busy() -> None:
+    if "busy" in OPTIONS and "sample" in OPTIONS:
+        work(0.04)
+
+
 def main() -> None:
     global rows_computed
     device = open_device()
@@ -69,7 +75,13 @@ def main() -> None:
         fake.settings.bytes_per_second = 212 / 0.04 if "slow_gradients" in OPTIONS else math.inf
         noise.append(torch.rand((), device=device))
         optimizer.zero_grad()
-        (model(inputs) - targets).square().mean().backward()
+        keep_busy()
+        loss = (model(inputs) - targets).square().mean()
+        keep_busy()
+        loss.backward()
+        if "busy" in OPTIONS:
+            keep_busy()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         if "slow_uploads" in OPTIONS:
             fake.settings.bytes_per_second = 212 / 0.4
         optimizer.step()

@@ -92,8 +92,10 @@ class Call(ShardableCall):
         self._inputs = (np.arange(ROWS) * 37 + batch * 101 + script.data_offset) % PRIME
         self._weights = script.optimizer.weights[:USED].numpy().astype(int)
 
-    def _compute_fingerprint(self) -> Fingerprint:
-        return Fingerprint(self.communicator.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),))
+    def _start_fingerprint(self) -> Callable[[], Fingerprint]:
+        return lambda: Fingerprint(
+            self.communicator.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),)
+        )
 
     def prepare(self) -> bool:
         return self.position[0] not in self._script.refused

@@ -71,7 +71,9 @@ class Imagined(Communicator):
     def begin(self, *_: Any) -> None:
         pass
 
-    def gather(self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]]) -> LogEntry | None:
+    def gather(
+        self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]], _: object
+    ) -> LogEntry | None:
         data = join([compute(shard, shards.shard_sizes)[0] for shard in shards.shard_sizes])
         self.num_divided += 1
         sources = {shard: shard for shard in shards.shard_sizes}

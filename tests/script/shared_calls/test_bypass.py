@@ -74,7 +74,13 @@ def test_a_peer_that_follows_bypassed_calls_draws_the_same_random_numbers(monkey
             exchanges.link.view, exchanges.profiler.bypass.is_active = DaemonReply(), bypasses
             monkeypatch.setattr(exchanges.profiler.bypass, "add", lambda *_, **__: None)
             if bypasses:
-                monkeypatch.setattr(exchanges, "record", lambda entry: log.setdefault(entry.position, entry))
+                monkeypatch.setattr(
+                    exchanges,
+                    "record",
+                    lambda entry, data=None: log.setdefault(
+                        entry.position, entry._replace(data=data()) if data else entry
+                    ),
+                )
             monkeypatch.setattr(exchanges, "lookup", lambda position, **_: log.get(position))
             return train()
 

@@ -43,8 +43,8 @@ class Logging(Imagined):
     def lookup_reads(self) -> LogEntry | None:
         return self.lookup(self.positions.reads)
 
-    def record(self, entry: LogEntry) -> None:
-        self.log.setdefault(entry.position, entry)
+    def record(self, entry: LogEntry, data: Any = None) -> None:
+        self.log.setdefault(entry.position, entry._replace(data=data()) if data else entry)
 
     def gather(self, *args: Any) -> LogEntry | None:
         entry = super().gather(*args)

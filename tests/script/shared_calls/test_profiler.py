@@ -95,7 +95,7 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
     communicator = Communicator(Mock(), 0)
     monkeypatch.setattr(communicator.link, "answers", ask)
     clock.now += 2
-    communicator.gather(ShardReport((1, 0), "", Fingerprint()), Mock())
+    communicator.gather(ShardReport((1, 0), "", Fingerprint()), Mock(), Fingerprint)
     parts = seconds_by_category(communicator.profiler.breakdown.read())
     assert (parts["waiting"], parts["link"]) == (waiting, 4 - waiting)
 

@@ -19,19 +19,24 @@ class Stopwatch:
     def __init__(self, device: torch.device) -> None:
         self._device, self._events = device, list[Any]()
         self._began_at = self._ended_at = time.monotonic()
-        self._mark()
+        if device.type != "cpu" and has_streams(device):
+            self._mark()
 
     def _mark(self) -> None:
-        if has_streams(self._device):
-            backend = torch.get_device_module(self._device)
-            self._events.append(backend.Event(enable_timing=True))
-            self._events[-1].record(backend.current_stream(self._device))
+        backend = torch.get_device_module(self._device)
+        self._events.append(backend.Event(enable_timing=True))
+        self._events[-1].record(backend.current_stream(self._device))
 
     def stop(self) -> None:
-        self._mark()
-        if not self._events:
+        if self._events:
+            self._mark()
+        elif self._device.type != "cpu":
             synchronize(self._device)
         self._ended_at = time.monotonic()
+
+    def delay(self) -> float:
+        """Return how long the device still ran earlier work. This needs a synchronization right before `stop`."""
+        return max(self._ended_at - self._began_at - self.seconds(), 0.0) if self._events else 0.0
 
     def has_ended(self) -> bool:
         return not self._events or bool(self._events[-1].query())

@@ -7,17 +7,20 @@ mixed dtypes. Models and gradients are copied in single-dtype buckets through pi
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from typing import Final, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
 from grapevine.system.torch_internals import copy_each
-from grapevine.training.devices import has_pinned_memory, is_accelerator
+from grapevine.training.devices import has_pinned_memory, has_streams, is_accelerator
 
 #: A bucket of several tensors has at most this many bytes. This limits the additional memory on the device.
 BUCKET_BYTES: Final = 1 << 25
+
+T = TypeVar("T")
 
 
 # into new tensors
@@ -25,17 +28,60 @@ BUCKET_BYTES: Final = 1 << 25
 
 def fetch(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return the tensors on the CPU, with one synchronisation for each device. Those that are there already are not copied."""
-    found, places = list(tensors), defaultdict[torch.device, list[int]](list)
+    found = list(tensors)
+    for places, joined in _joined(tensors):
+        _split_into(found, places, joined.cpu())
+    return found
+
+
+def start_fetch(tensors: Sequence[Tensor], use: Callable[[list[Tensor]], T]) -> Callable[[], T]:
+    """Start to copy the current values of tensors to the CPU, and return a function that returns `use(copies)`.
+
+    That function synchronizes only if nothing else has waited for the device meanwhile. Without asynchronous copies, `use` runs at once.
+    """
+    devices = {each.device for each in tensors if not each.is_cpu}
+    if not (devices and all(map(has_streams, devices))):
+        result = use(fetch(tensors) if devices else [*tensors])
+        return lambda: result
+    found = [
+        each.detach().clone() if each.is_cpu else torch.empty(each.shape, dtype=each.dtype, device="meta")
+        for each in tensors
+    ]
+    copies = []
+    for places, joined in _joined(tensors):
+        memory = torch.empty(joined.shape, dtype=joined.dtype, device="cpu", pin_memory=True)
+        memory.copy_(joined, non_blocking=True)
+        stream = torch.get_device_module(joined.device).current_stream(joined.device)
+        copies.append((places, memory, stream.record_event()))
+
+    @cache
+    def finish() -> T:
+        for places, memory, event in copies:
+            if not event.query():
+                event.synchronize()
+            _split_into(found, places, memory)
+        return use(found)
+
+    return finish
+
+
+def _joined(tensors: Sequence[Tensor]) -> Iterator[tuple[list[int], Tensor]]:
+    """Yield for each accelerator the indices of its tensors, and their concatenation."""
+    places = defaultdict[torch.device, list[int]](list)
     for place, each in enumerate(tensors):
         if not each.is_cpu:
             places[each.device].append(place)
     for group in places.values():
         group.sort(key=lambda place: -tensors[place].itemsize)  # so that each tensor is aligned
         is_mixed = len({tensors[place].dtype for place in group}) > 1
-        parts = [bytes_of(tensors[place]) if is_mixed else _flat(tensors[place]) for place in group]
-        for place, part in zip(group, torch.cat(parts).cpu().split_with_sizes([*map(len, parts)]), strict=True):
-            found[place] = part.view(tensors[place].dtype).view(tensors[place].shape)
-    return found
+        yield group, torch.cat([bytes_of(tensors[place]) if is_mixed else _flat(tensors[place]) for place in group])
+
+
+def _split_into(tensors: list[Tensor], places: list[int], joined: Tensor) -> None:
+    """Replace the tensors at these indices with views of their concatenation."""
+    sizes = [tensors[place].nbytes // joined.itemsize for place in places]
+    for place, part in zip(places, joined.split_with_sizes(sizes), strict=True):
+        tensors[place] = part.view(tensors[place].dtype).view(tensors[place].shape)
 
 
 def _flat(tensor: Tensor) -> Tensor:

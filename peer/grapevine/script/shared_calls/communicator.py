@@ -17,8 +17,8 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import cache
 from multiprocessing.connection import Connection
 from typing import Final, Literal
@@ -70,6 +70,22 @@ COMPARISON_SECONDS: Final = 1.0
 
 class PeerNotNeeded(SystemExit):
     """Ends an additional peer of a host, whose results are no longer needed because the host's first peer has ended."""
+
+
+class _InsideBlock:
+    """The context manager of `Communicator.inside`."""
+
+    def __init__(self, communicator: Communicator, timed: AbstractContextManager[None]) -> None:
+        self._communicator = communicator
+        self._timed = timed
+
+    def __enter__(self) -> None:
+        self._timed.__enter__()
+        self._communicator.depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._communicator.depth -= 1
+        self._timed.__exit__(None, None, None)
 
 
 class Communicator:
@@ -138,15 +154,9 @@ class Communicator:
         """Return whether the script's own code is running: in the training thread, outside Grapevine and outside a backward pass."""
         return not self.depth and threading.get_ident() == self.thread and backward_pass_id() < 0
 
-    @contextmanager
-    def inside(self, account: str = "sharing") -> Iterator[None]:
+    def inside(self, account: str = "sharing") -> AbstractContextManager[None]:
         """Mark a `with` block as Grapevine's own code, in which the torch hooks are inactive. Its time is charged to `account`."""
-        self.depth += 1
-        try:
-            with self.profiler.breakdown.on(account):
-                yield
-        finally:
-            self.depth -= 1
+        return _InsideBlock(self, self.profiler.breakdown.on(account))
 
     # requests
 
@@ -292,10 +302,14 @@ class Communicator:
         """Return whether the entry at this position is still undecided, and this peer can contribute to it."""
         return self.link.is_open and self.is_up_to_date and not self._has_received(position)
 
-    def record(self, entry: LogEntry) -> None:
-        """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison."""
+    def record(self, entry: LogEntry, data: Callable[[], bytes] | None = None) -> None:
+        """Queue a locally computed entry for the log. Its fingerprint is periodically sent to all peers for comparison.
+
+        `data` replaces the entry's data. It is called only when the entry is sent, because it may wait for the device.
+        """
         if self.is_up_to_date and self.link.is_open:
-            self.link.outbox.append(encode(entry._replace(gap=self.profiler.gap())))
+            gap = self.profiler.gap()
+            self.link.outbox.append(lambda: encode(entry._replace(gap=gap, data=data() if data else entry.data)))
             is_comparison_due = time.monotonic() > self._fingerprint_sent_at + COMPARISON_SECONDS
             if entry.fingerprint and not self.drift.has_replicated_call and is_comparison_due:
                 self._fingerprint_sent_at = time.monotonic()
@@ -317,13 +331,17 @@ class Communicator:
                 self.accepts(entry, name, lambda: fingerprint, is_training=True)
 
     def gather(
-        self, shards: ShardReport, compute: Callable[[int, ShardSizes], tuple[bytes, bool]]
+        self,
+        shards: ShardReport,
+        compute: Callable[[int, ShardSizes], tuple[bytes, bool]],
+        fingerprint: Callable[[], Fingerprint],
     ) -> LogEntry | Replicate | None:
         """Compute this peer's shard of a forward pass, and all-gather the outputs.
 
         Args:
             shards: Describes the forward pass and its shard sizes.
             compute: Returns the serialized outputs of the given peer's shard, and whether they are free of NaN.
+            fingerprint: Returns the fingerprint for the report. It is called after `compute`, which has waited for the device.
 
         Returns:
             The log entry with all outputs, `Replicate` if the peers must replicate the pass, or None if the cluster delivered nothing.
@@ -332,7 +350,9 @@ class Communicator:
         def contribute(own: ShardReport) -> ShardReport:
             results = [compute(shard, own.shard_sizes) for shard in own.shards]
             return own._replace(
-                data=join(data for data, _ in results), is_finite=all(is_finite for _, is_finite in results)
+                fingerprint=fingerprint(),
+                data=join(data for data, _ in results),
+                is_finite=all(is_finite for _, is_finite in results),
             )
 
         return self._exchange(shards, contribute, "results")

@@ -10,6 +10,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -20,7 +21,7 @@ from torch.optim.optimizer import Optimizer
 from torch.utils.data import DataLoader
 
 from grapevine.script.devices.timing import Stopwatch
-from grapevine.script.devices.transfers import fetch
+from grapevine.script.devices.transfers import start_fetch
 from grapevine.script.global_hooks import (
     AFTER_STEP,
     BEFORE_COMPILING,
@@ -56,6 +57,7 @@ from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceho
 from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
 from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
 from grapevine.script.shared_calls.tensors.trees import FlatTree, OpaqueValue, flatten_tree, unwrapped
 from grapevine.script.state.optimizer_state import parameters_of
@@ -123,7 +125,7 @@ class TorchHooks:
         self._updates = SkippedUpdates(self._placeholders)
         self._weights: bytes | None = None  # a few elements of the weights, read after the last backward pass
         self._is_new = False  # whether the last forward pass was among the first WATCHED_CALLS of its signature
-        self._loss: Tensor | None = None
+        self._loss: Callable[[], Tensor] | None = None
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
         self._unhooked = Suspension(nn.Module, "__call__")
@@ -225,7 +227,13 @@ class TorchHooks:
         """Return the replacement for `nn.Module.__call__`, which routes forward passes through the engine."""
 
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
-            if torch.compiler.is_compiling() or not self._should_intercept() or not _is_supported_module(module):
+            if torch.compiler.is_compiling() or not self._should_intercept():
+                return original(module, *args, **options)
+            first = next(module.parameters(), None)
+            if (
+                not (isinstance(first, nn.Parameter) and (first.is_cpu or is_supported(first.device.type)))
+                or is_transformed()
+            ):
                 return original(module, *args, **options)
             if self.skipping is not None:
                 placeholders = self.skipping.placeholders_in((args, options))
@@ -237,7 +245,7 @@ class TorchHooks:
                 if scope.has_trained_part(module):  # this hook intercepts the trained submodule instead
                     return original(module, *args, **options)
                 return self._call_privately(scope, original, module, args, options)
-            if (call := self._prepare_call(module, args, options)) is None:
+            if (call := self._prepare_call(module, first, args, options)) is None:
                 return original(module, *args, **options)
             with self._scheduler.inside(module):
                 return self._run_call(call)
@@ -258,7 +266,9 @@ class TorchHooks:
             scope.record_results(leaves, tree_leaves(result))
         return result
 
-    def _prepare_call(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> ShardableCall | None:
+    def _prepare_call(
+        self, module: nn.Module, first_parameter: Tensor, args: tuple[Any, ...], options: dict[str, Any]
+    ) -> ShardableCall | None:
         """Find the call signature of a forward pass, and run its shardability check if one is due.
 
         Returns:
@@ -272,8 +282,10 @@ class TorchHooks:
         if any(isinstance(leaf, LazyResult) for leaf in leaves):
             args, options = given = tree_map_only(LazyResult, LazyResult.materialize, given)
             arguments = flatten_tree(given)
-        is_training = torch.is_grad_enabled() and any(
-            getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
+        is_training = torch.is_grad_enabled() and (
+            first_parameter.requires_grad
+            or any(getattr(each, "requires_grad", False) for each in leaves)
+            or bool(ModuleInventory(module).trained)
         )
         key = module.training, is_training, arguments and _argument_pattern(arguments)
         subclasses = _subclasses(arguments)
@@ -538,10 +550,10 @@ class TorchHooks:
         """Log a scalar loss. A fast-forwarding peer can't recompute it, because it may include a penalty on that peer's stale weights."""
         if isinstance(loss, Tensor) and has_plain_values(loss) and not (loss.dim() or loss.is_meta or is_transformed()):
             communicator = self.parts.communicator
-            loss = plain_alias(loss)
-            self._loss = fetch([loss.detach()])[0] if communicator.is_up_to_date else loss.detach()
+            loss = plain_alias(loss).detach()
             if self.has_trained and self._should_intercept():
-                log(communicator, communicator.next_position(), "loss", self._loss, is_training=True)
+                log(communicator, communicator.next_position(), "loss", loss, is_training=True)
+            self._loss = start_fetch([loss], itemgetter(0))
 
     def _watch_compiler(self) -> None:
         """Notice compilations, and keep `torch.compile` from tracing lazy outputs."""
@@ -598,11 +610,11 @@ class TorchHooks:
     @property
     def loss(self) -> float | None:
         """The loss of the last backward pass."""
-        return None if self._loss is None else float(self._loss)
+        return None if self._loss is None else float(self._loss())
 
     def show_loss(self, loss: float) -> None:
         """Report a loss that the script passed explicitly, instead of that of the last backward pass."""
-        self._loss = torch.tensor(loss, device="cpu")
+        self._loss = partial(torch.tensor, loss, device="cpu")
         self.has_partial_loss = False
 
     # Hugging Face's Trainer
@@ -658,19 +670,11 @@ class TorchHooks:
             communicator, pending, _ = self.parts
             signature.costs.num_calls += 1
             loss: Tensor = self._run_call(TrainerStep(communicator, pending, signature, trainer, step, batches))
-            self._loss = loss.detach()
+            self._loss = start_fetch([loss.detach()], itemgetter(0))
             self.has_partial_loss = False
             return loss
 
         return training_step
-
-
-def _is_supported_module(module: nn.Module) -> bool:
-    """Return whether the module has parameters on a supported device, and torch is not tracing or transforming it."""
-    first = next(module.parameters(), None)
-    return (
-        isinstance(first, nn.Parameter) and (first.is_cpu or is_supported(first.device.type)) and not is_transformed()
-    )
 
 
 def _argument_pattern(arguments: FlatTree) -> tuple[object, ...]:

@@ -46,14 +46,14 @@ class DaemonLink:
         is_open: Whether the script is still connected.
         has_stream: Whether a streamed all-reduce is in progress.
         view: The last reply.
-        outbox: Encoded messages to send with the next request.
+        outbox: Encoded messages to send with the next request. A function stands for one that waits for the device.
     """
 
     def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:
         self.is_open = True
         self.has_stream = False
         self.view = DaemonReply()
-        self.outbox: list[bytes] = []
+        self.outbox: list[bytes | Callable[[], bytes]] = []
         self._connection = connection
         self._on_lost = on_lost
         self._entries: dict[Position, LogEntry] = {}
@@ -87,7 +87,8 @@ class DaemonLink:
     def send(self, ask: ScriptRequest, *messages: Message) -> None:
         """Send a request with the outbox and these messages, without waiting. `answers` receives the reply."""
         if self.is_open and not self._is_broken:
-            data = join([*self.outbox, *map(encode, messages)])
+            queued = [each if isinstance(each, bytes) else each() for each in self.outbox]
+            data = join([*queued, *map(encode, messages)])
             self.outbox = []
             self._number += 1
             self.position = ask.position

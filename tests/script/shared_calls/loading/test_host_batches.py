@@ -6,6 +6,7 @@ import multiprocessing
 import random
 import shutil
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,13 +14,15 @@ from typing import Any
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from grapevine.script.shared_calls.loading import feed, host_batches
 from grapevine.script.shared_calls.loading.feed import BatchFeed
+from grapevine.script.shared_calls.loading.fetching import load
 from grapevine.script.shared_calls.loading.host_batches import HostBatches, publish
 from grapevine.script.shared_calls.loading.skipping import LoaderHistory
 from grapevine.system.loader_internals import fed_iterator
+from grapevine.system.torch_internals import MapFetcher
 from tests.script.machines import Start
 
 Hosts = tuple[HostBatches, HostBatches]
@@ -87,6 +90,28 @@ def test_an_idle_receiver_stores_a_bounded_number_of_batches(hosts: Hosts) -> No
     assert not send(sender, 1)
     assert receive(receiver) == 1
     assert send(sender, 1)
+
+
+def test_shared_batches_are_pinned_ahead_in_another_thread(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    devices: list[int] = []
+    monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 3)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", devices.append)
+    loader = DataLoader(TensorDataset(torch.arange(4)), num_workers=1, prefetch_factor=4)
+    fetcher = MapFetcher(loader.dataset, True, loader.collate_fn, False)
+    sender, receiver = (
+        BatchFeed(loader, LoaderHistory("", "", 1, is_substituted=host.is_receiver), lambda: None, host)
+        for host in hosts
+    )
+    for number in range(4):
+        receiver.submit(number, [number], 0, lambda _: pytest.fail("the receiver loads a batch"))
+        sender.submit(number, [number], 0, lambda task: load(fetcher, task[1]))
+    batches = []
+    for number in range(4):
+        result: Any = receiver.substitute(number, lambda batch: (int(batch[0]), threading.get_ident()))
+        batches.append(receiver.deliver(number, result))
+    assert [value for value, _ in batches] == [0, 1, 2, 3]
+    assert threading.get_ident() not in [thread for _, thread in batches[1:]]
+    assert devices == [3]
 
 
 class Noisy(Dataset[float]):

@@ -8,8 +8,8 @@ from __future__ import annotations
 import time
 import traceback
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property
 from typing import Any, Final
 
 import torch
@@ -18,6 +18,7 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, Position, Replicate, ShardReport, ShardSizes, join
 from grapevine.protocols.shared_calls.planning import shard_sizes_for
+from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.shared_calls.calls.logged import log
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
@@ -75,19 +76,29 @@ class ShardableCall(ABC):
         self.is_training = is_training
         self.position: Position = ()
         self.num_computing = 0
+        self._fingerprint: Callable[[], Fingerprint] | None = None
 
     @property
     def num_samples(self) -> int:
         """The batch size, even if the forward pass can't be sharded."""
         return self.rows
 
-    @cached_property
+    def start_fingerprint(self) -> Callable[[], Fingerprint]:
+        """Read the weights and inputs for `fingerprint` now, without waiting for the device."""
+        self._fingerprint = self._fingerprint or self._start_fingerprint()
+        return self._fingerprint
+
+    @property
     def fingerprint(self) -> Fingerprint:
         """The fingerprint of the weights, inputs and optimizer settings, which peers compare to detect divergence."""
-        return self.communicator.drift.widen(self._compute_fingerprint())
+        return self.communicator.drift.widen(self.start_fingerprint()())
 
     @abstractmethod
-    def _compute_fingerprint(self) -> Fingerprint: ...
+    def _start_fingerprint(self) -> Callable[[], Fingerprint]: ...
+
+    def stopwatch(self) -> Stopwatch:
+        """Start to time the device that runs this pass."""
+        return Stopwatch(torch.device("cpu"))
 
     def wait_for_device(self) -> None:  # noqa: B027
         """Synchronize the device, so that timings include its queued kernels."""
@@ -173,7 +184,6 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
     communicator = call.communicator
     signature = call.signature
     breakdown = communicator.profiler.breakdown
-    account = replicated_account(signature)
     bypasses = communicator.profiler.bypass.is_active and communicator.is_up_to_date
     reports_rarely = bypasses or signature.number in communicator.link.view.plan.throughputs
     entry = communicator.lookup(position, will_exchange=reports_rarely, signature_id=signature.number)
@@ -182,8 +192,7 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
         return _bypass(call, position)
     team = communicator.link.view.plan.throughputs.get(signature.number)
     if team and communicator.is_up_to_date:
-        with breakdown.on(breakdown.phase):
-            _ = call.fingerprint  # this waits for earlier kernels, whose time must not count for this forward pass
+        call.start_fingerprint()
     if entry is not None or team:
         with communicator.inside():
             if team and communicator.is_open(position):
@@ -195,6 +204,7 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
     signature.costs.call_timer.add("whole", call.work)
     if call.is_training:
         communicator.profiler.replicated_forward_seconds.setdefault(signature, 0.0)
+    account = replicated_account(signature)
     has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
     has_own_entry = entry is not None and not has_inner_entry
     may_shard_submodules = call.can_shard_submodules and not (call.is_pure and has_own_entry)
@@ -290,11 +300,14 @@ def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Repl
 
     def compute(shard: int, shard_sizes: ShardSizes) -> tuple[bytes, bool]:
         if (rows := rows_of(shard_sizes)[shard]) not in done:
-            began = time.monotonic()
             call.num_computing = len(rows)
-            with communicator.profiler.breakdown.on("shards again" if done else "shards"), call.unhooked:
+            breakdown = communicator.profiler.breakdown
+            with breakdown.on("shards again" if done else "shards"), call.unhooked:
+                stopwatch = call.stopwatch()
                 done[rows] = call.shard(rows)
-            seconds = time.monotonic() - began
+                stopwatch.stop()
+                seconds = stopwatch.seconds()
+                breakdown.divert(breakdown.phase, stopwatch.delay())  # the script's earlier kernels
             fraction = len(rows) / call.rows
             if len(done) == 1:
                 signature.costs.add_shard(call.work * fraction, seconds)
@@ -304,7 +317,9 @@ def _run_sharded(call: ShardableCall, team: dict[int, float]) -> LogEntry | Repl
 
     try:
         return communicator.gather(
-            ShardReport(call.position, call.name, call.fingerprint, signature.number, shard_sizes), compute
+            ShardReport(call.position, call.name, Fingerprint(), signature.number, shard_sizes),
+            compute,
+            lambda: call.fingerprint,
         )
     except NotShardable as error:
         signature.refuse(error.args[0])

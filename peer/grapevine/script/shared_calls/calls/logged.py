@@ -5,16 +5,18 @@ A peer that fast-forwards to catch up has stale weights, so it needs the logged 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from itertools import compress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.messages import LogEntry, Position, join, split
-from grapevine.script.devices.transfers import overwrite
+from grapevine.script.devices.transfers import overwrite, start_fetch
 from grapevine.script.shared_calls.communicator import Communicator
-from grapevine.script.shared_calls.tensors.packing import describe, pack, select_eager_outputs, unpack
+from grapevine.script.shared_calls.tensors.packing import PackedResult, describe, pack, select_eager_outputs, unpack
 from grapevine.script.shared_calls.tensors.subclasses import has_plain_values, plain_alias
 from grapevine.system.torch_internals import tree_leaves
 
@@ -32,7 +34,7 @@ def _tensors(result: Any) -> list[Tensor]:
 def log(communicator: Communicator, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
     """Log a result and return it. A fast-forwarding peer instead overwrites the result with the logged values."""
     if communicator.is_up_to_date:
-        communicator.record(LogEntry(position, name, data=join([_pack(result, is_training=is_training)])))
+        communicator.record(LogEntry(position, name), _start_packing(result, is_training=is_training))
     else:
         entry = communicator.lookup(position)
         if entry is not None and entry.name == name and not _replace(result, entry.data):
@@ -40,11 +42,20 @@ def log(communicator: Communicator, position: Position, name: str, result: Any, 
     return result
 
 
-def _pack(result: Any, *, is_training: bool) -> bytes:
-    """Serialize a result, without the values of large tensors."""
+def _start_packing(result: Any, *, is_training: bool) -> Callable[[], bytes]:
+    """Return a function that serializes the current values of a result, except those of large tensors."""
     tensors = _tensors(result)
     chosen = select_eager_outputs([each.nbytes for each in tensors], (), is_training=is_training)
-    return pack([describe(each, is_eager=is_eager) for each, is_eager in zip(tensors, chosen, strict=True)])
+    headers = [describe(each, is_eager=False) for each in tensors]
+
+    def serialize(values: list[Tensor]) -> bytes:
+        results = [
+            PackedResult(*each[:-2], is_eager=True, value=values.pop(0)) if is_eager else each
+            for each, is_eager in zip(headers, chosen, strict=True)
+        ]
+        return join([pack(results)])
+
+    return start_fetch([*compress(tensors, chosen)], serialize)
 
 
 def _replace(result: Any, data: bytes) -> bool:

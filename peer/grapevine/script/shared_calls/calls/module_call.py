@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, split
+from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, size_of
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
@@ -46,7 +47,7 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
 from grapevine.script.shared_calls.tensors.call_context import seeded_rng
-from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.digests import number_of, start_fingerprint
 from grapevine.script.shared_calls.tensors.inventory import ModuleInventory, ReusableInventory
 from grapevine.script.shared_calls.tensors.packing import (
     ADDED,
@@ -276,8 +277,8 @@ class ModuleCall(ShardableCall):
 
     # Replicated forward passes
 
-    def _compute_fingerprint(self) -> Fingerprint:
-        return fingerprint(self.communicator.settings, self._inventory.parameters, self._inputs)
+    def _start_fingerprint(self) -> Callable[[], Fingerprint]:
+        return start_fingerprint(self.communicator.settings, self._inventory.parameters, self._inputs)
 
     @cached_property
     def _inventory(self) -> ModuleInventory:
@@ -291,6 +292,9 @@ class ModuleCall(ShardableCall):
     def wait_for_device(self) -> None:
         if self._spec.batch_dims:  # otherwise it can't be sharded, and the planner does not need its duration
             synchronize(self._device)
+
+    def stopwatch(self) -> Stopwatch:
+        return Stopwatch(self._device)
 
     @property
     def is_pure(self) -> bool:

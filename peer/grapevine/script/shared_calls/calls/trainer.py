@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, split
+from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, size_of
 from grapevine.script.shared_calls.checks.watch import StateWatcher
 from grapevine.script.shared_calls.communicator import Communicator
@@ -25,7 +26,7 @@ from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
 from grapevine.script.shared_calls.reduction.gradients import BackwardPass, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks, seeded_rng
-from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.digests import number_of, start_fingerprint
 from grapevine.script.shared_calls.tensors.packing import describe, on_host, pack, unpack
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import synchronize
@@ -113,11 +114,14 @@ class TrainerStep(ShardableCall):
         self._is_check_due = signature.costs.num_calls >= signature.due
         self._model.train()
 
-    def _compute_fingerprint(self) -> Fingerprint:
-        return fingerprint(self.communicator.settings, self._parameters, self._inputs)
+    def _start_fingerprint(self) -> Callable[[], Fingerprint]:
+        return start_fingerprint(self.communicator.settings, self._parameters, self._inputs)
 
     def wait_for_device(self) -> None:
         synchronize(self._parameters[0].device)
+
+    def stopwatch(self) -> Stopwatch:
+        return Stopwatch(self._parameters[0].device)
 
     @property
     def is_pure(self) -> bool:

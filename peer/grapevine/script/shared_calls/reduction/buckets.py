@@ -191,7 +191,7 @@ class GradientBuckets:
 
     def _send_to_daemon(self, part: slice, copy: Any) -> None:
         """Pass a bucket to the daemon once its device-to-host copy completes."""
-        if self._staging is not None:
+        if self._staging is not None and not copy.query():
             copy.synchronize()
         if self._link.has_stream:  # otherwise the all-reduce failed
             if self._flat is not self._vector:

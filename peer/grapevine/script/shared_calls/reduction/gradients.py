@@ -15,14 +15,16 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS, STREAMED_BYTES, ShardSizes
 from grapevine.script.devices.timing import Stopwatch
-from grapevine.script.devices.transfers import upload
+from grapevine.script.devices.transfers import start_fetch, upload
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile.signatures import CallSignature
@@ -39,7 +41,7 @@ from grapevine.script.shared_calls.reduction.group import HostGroup
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.shared_calls.reduction.placeholders import GradientPlaceholders
 from grapevine.script.shared_calls.reduction.streaming import GradientStreamer
-from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.digests import number_of, start_fingerprint
 from grapevine.system.torch_internals import storage_id, storage_use_count
 
 #: Backward passes are retained until the all-reduce, so that a lost peer's shards can be recomputed. These limits bound their memory and
@@ -97,6 +99,13 @@ class BackwardPass(NamedTuple):
     add: Callable[[int, Gradients], object]
 
 
+class _Fetched(NamedTuple):
+    """The fingerprint of the pending passes, and this peer's flat gradients if they are small."""
+
+    fingerprint: Fingerprint
+    vector: Tensor | None
+
+
 class PendingGradients:
     """Tracks the backward passes since the last all-reduce, and all-reduces their gradients on demand.
 
@@ -126,6 +135,7 @@ class PendingGradients:
         self._last_seconds = 0.0  # the compute time of the last pass
         self._lacks_own = False  # whether an exception invalidated `own`
         self._has_streamed = False  # whether a bucketed all-reduce was already tried for these passes
+        self._fetched: _Fetched | None = None
         self._last_upload: tuple[Stopwatch, float] | None = None  # with the time that the host spent on it
 
     def __bool__(self) -> bool:
@@ -134,6 +144,7 @@ class PendingGradients:
     def add(self, backward: BackwardPass) -> None:
         """Record a backward pass whose local gradients are already in `own`."""
         self._passes.append(backward)
+        self._fetched = None
         self._has_streamed = False
         if len(self._passes) == 1:
             self.placeholders.observe(self._on_grad_access)
@@ -156,7 +167,8 @@ class PendingGradients:
         passes = [*self._passes, backward]
         if backward.parameters:
             self._streaming.num_passes += 1
-        may_stream = may_stream and not communicator.ratio and self._streaming.is_last_pass(device)
+        is_last = self._streaming.is_last_pass(device)
+        may_stream = may_stream and is_last and not communicator.ratio
         if not communicator.is_up_to_date:
             if backward.parameters:
                 self.add(backward)
@@ -167,13 +179,14 @@ class PendingGradients:
             self._restore_local_gradients()
             opened = None
             # Overlap only if this pass covers all pending parameters. Another thread could be writing the gradients of the others.
-            layout = self._layout_of(passes) if may_stream and backward.parameters else None
-            if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
+            layout = self._layout_of(passes) if is_last and backward.parameters else None
+            is_overlapped = False
+            self._fetched = None
+            if may_stream and layout and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
+                is_overlapped = True
                 opened = self._streaming.open(
                     layout, self._describe_all_reduce(passes, layout, self._seconds + self._last_seconds)
                 )
-            else:
-                layout = None
             stopwatch = Stopwatch(device)
             launched_at = time.monotonic()
             try:
@@ -182,28 +195,50 @@ class PendingGradients:
                     communicator.profiler.breakdown.on("shards"),
                 ):
                     compute()
+                    stopwatch.stop()
             except BaseException:  # the script may continue, and `own` holds partial gradients of this pass
                 self.own.clear()
                 self._lacks_own = bool(self._passes)
                 raise
-            with communicator.profiler.breakdown.on("shards"):
-                stopwatch.stop()
             launching = time.monotonic() - launched_at
             if backward.parameters:
                 self.add(backward)
-                self._has_streamed = layout is not None
+                self._has_streamed = is_overlapped
             is_reduced = (
                 layout is not None
                 and opened is not None
                 and self._streaming.finish(opened, layout, self.own, lambda: stopwatch.seconds() - launching)
             )
-            with communicator.profiler.breakdown.on("shards"):
-                seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, GradientBuckets) else 0.0)
+            if device.type != "cpu":
+                self._wait_for_device(stopwatch, None if is_overlapped else layout, device)
+            seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, GradientBuckets) else 0.0)
             self._seconds += seconds
             self._last_seconds = seconds
             if is_reduced and layout is not None:
                 self._record_all_reduce(layout)
         return seconds
+
+    def _wait_for_device(self, backward: Stopwatch, layout: GradientLayout | None, device: torch.device) -> None:
+        """Wait for a backward pass. If the all-reduce of `layout` comes next, the same synchronization fetches what it sends."""
+        breakdown = self._communicator.profiler.breakdown
+        if layout is None:
+            with breakdown.on("shards"):
+                backward.seconds()
+            return
+        copying = Stopwatch(device)
+        digest = self._start_fingerprint(self._passes)
+        vector = None
+        if layout.device == device and not (layout.is_streamed or self._communicator.ratio):
+            flat = torch.empty(layout.size, dtype=layout.dtype, device=device)
+            layout.write(self.own, flat)
+            vector = start_fetch([flat], itemgetter(0))
+        copying.stop()
+        with breakdown.on("shards"):
+            breakdown.divert("sharing", copying.seconds())
+        self._fetched = _Fetched(digest(), None if vector is None else vector())
+
+    def _start_fingerprint(self, passes: Sequence[BackwardPass]) -> Callable[[], Fingerprint]:
+        return start_fingerprint(self._communicator.settings, (), [each for one in passes for each in one.grad_outputs])
 
     def _restore_local_gradients(self) -> None:
         """Recompute the local gradients if an exception invalidated them."""
@@ -247,6 +282,7 @@ class PendingGradients:
             self.placeholders.observe(None)
         self._passes = []
         self.own = {}
+        self._fetched = None
         self._seconds = 0.0
         self._lacks_own = False
 
@@ -347,19 +383,22 @@ class PendingGradients:
             for peer, count in one.rows.items():
                 rows[peer] = rows.get(peer, 0) + count
         compute = self._make_compute(passes)
+        digest, fetched = self._fetched or (self._start_fingerprint(passes)(), None)
 
         def fill(peers: Sequence[int], vector: Tensor) -> None:
             compute(peers)
-            # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
-            is_direct = layout.is_streamed or layout.device in (None, vector.device)
-            flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
-            layout.write(gradients, flat)
-            if not is_direct:
+            if fetched is not None and [*peers] == [self._communicator.slot]:
+                vector.copy_(fetched)
+            elif layout.is_streamed or layout.device in (None, vector.device):
+                # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
+                layout.write(gradients, vector)
+            else:
+                flat = torch.empty_like(vector, device=layout.device)
+                layout.write(gradients, flat)
                 vector.copy_(flat)
             layout.write_flags(gradients, vector)
 
         name = f"{GRADIENTS} {number_of([(one.signature.number, one.rows) for one in passes], layout.stops)}"
-        digest = fingerprint(self._communicator.settings, (), [each for one in passes for each in one.grad_outputs])
         shard_sizes = dict(sorted(rows.items()))
         num_flags = len(layout.parameters)
         return AllReduceRequest(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import chain
 from operator import add
 from typing import Any, Final
@@ -12,7 +13,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
-from grapevine.script.devices.transfers import fetch
+from grapevine.script.devices.transfers import start_fetch
 from grapevine.system.torch_internals import as_plain_tensors
 
 #: An input is summarized by this many sums. It is a prime, so that reordering the samples changes the sums.
@@ -31,19 +32,30 @@ def number_of(*values: object) -> int:
 
 def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]) -> Fingerprint:
     """Return a short summary of the optimizer settings, weights and inputs. This synchronizes each device once."""
+    return start_fingerprint(settings, parameters, inputs)()
+
+
+def start_fingerprint(
+    settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]
+) -> Callable[[], Fingerprint]:
+    """Launch the kernels of `fingerprint`, and return a function that waits for its result."""
     with torch.no_grad(), as_plain_tensors():
         inputs = _evenly_spaced([each for each in inputs if _is_dense(each)])
         trained = _evenly_spaced([each for each in parameters if each.requires_grad] or list(parameters))
         samples = [_few_elements(each) for each in trained if _is_dense(each)]
-        values = [each.tolist() for each in fetch([*samples, *chain.from_iterable(map(_sums, inputs))])]
-    weights = values[: len(samples)]
-    sums = values[len(samples) :]
-    is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
+        is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
+        build = partial(_from_values, settings, len(samples), HALF_TOLERANCE if is_half else TOLERANCE)
+        return start_fetch([*samples, *chain.from_iterable(map(_sums, inputs))], build)
+
+
+def _from_values(settings: tuple[float, ...], num_weights: int, tolerance: float, tensors: list[Tensor]) -> Fingerprint:
+    values = [each.tolist() for each in tensors]
+    weights, sums = values[:num_weights], values[num_weights:]
     return Fingerprint(
         settings,
         tuple(map(float, chain.from_iterable(weights))),
         tuple(map(_folded, sums[::3], sums[1::3], sums[2::3])),
-        HALF_TOLERANCE if is_half else TOLERANCE,
+        tolerance,
     )
 
 
