@@ -101,6 +101,8 @@ def _use_count_from_memory() -> Callable[[int], int]:
 
 #: Takes a `storage_id`.
 storage_use_count: Final[Callable[[int], int]] = _find_or(_USE_COUNT, _use_count_from_memory)
+#: Returns the elements of the tensors as one vector. For a single tensor, that can be a view.
+concatenated: Final[Callable[[Sequence[Tensor]], Tensor]] = _find("torch._utils:_flatten_dense_tensors")
 #: Returns views of a vector in the shapes of the tensors.
 views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = _find(
     "torch._utils:_unflatten_dense_tensors"
@@ -116,6 +118,7 @@ is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
 as_plain_tensors: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C.DisableTorchFunctionSubclass")
 #: Inside this context, it calls them again.
 with_torch_function: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C._EnableTorchFunction")
+without_autocast: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C._DisableAutocast")
 #: Returns the operators that TorchScript uses for functions, by the ids of these. torch is removing TorchScript.
 script_operators: Final[Callable[[], dict[int, str]]] = _find_or("torch.jit._builtins:_get_builtin_table", lambda: dict)
 is_tracing: Final[Callable[[], bool]] = _find_or("torch.jit:is_tracing", lambda: bool)

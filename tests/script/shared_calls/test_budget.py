@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.shared_calls.profile.budget import EXPERIMENT_SECONDS, FRACTION, TimeBudget
-from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, MIXES_SAMPLES, UNCHECKED
+from grapevine.script.shared_calls.profile.sharding_spec import MIXES_SAMPLES, UNCHECKED, side_effect
 from tests.ports import free_address
 from tests.script.machines import Start
 from tests.script.scripts.open_end import OpenEnd
@@ -108,8 +108,8 @@ def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> 
 
 
 def logging(self: Any, x: Tensor) -> Any:
-    self.last = self.net(x)
-    return self.last
+    self.count = getattr(self, "count", 0) + 1
+    return self.net(x)
 
 
 def caching(self: Any, x: Tensor) -> Any:
@@ -117,7 +117,9 @@ def caching(self: Any, x: Tensor) -> Any:
     return self.net(x)
 
 
-@pytest.mark.parametrize(("forward", "obstacles"), [(logging, [HAS_SIDE_EFFECTS, ""]), (caching, ["", UNCHECKED])])
+@pytest.mark.parametrize(
+    ("forward", "obstacles"), [(logging, [side_effect("changes `Around.count`"), ""]), (caching, ["", UNCHECKED])]
+)
 def test_the_body_of_a_model_is_checked_in_the_second_step_unless_the_model_passes(
     forward: Any, obstacles: list[str]
 ) -> None:

@@ -53,5 +53,5 @@ def test_enabling_gradient_checkpointing_again_is_no_change(change: Callable[[An
     enable_checkpointing(layer := nn.Linear(1, 1))
     watch = StateWatcher([layer])
     change(layer)
-    assert watch.has_changed()
-    assert watch.has_changed(may_renew=True) == has_changed
+    assert watch.find_change()
+    assert bool(watch.find_change(may_renew=True)) == has_changed

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
 from grapevine.script.shared_calls.profile.sharding_spec import (
     CONSTANT_OUTPUTS,
-    HAS_SIDE_EFFECTS,
     HOOKS,
     MIXES_SAMPLES,
     ONE_SAMPLE,
     READS_VALUES,
     ShardingSpec,
+    side_effect,
 )
 from grapevine.script.shared_calls.tensors.trees import flatten_tree
 
@@ -70,14 +70,23 @@ def test_it_finds_how_each_result_is_joined() -> None:
         (lambda _, z, y: torch.autograd.grad(z.sin().sum(), z, create_graph=True), ""),
         (lambda _, z, y: (z.register_hook(torch.neg), z)[1], HOOKS),
         (lambda _, z, y: (z.register_hook(lambda _: None), z)[1], ""),
-        (lambda self, z, y: (z.register_hook(self.seen.append), z)[1], HAS_SIDE_EFFECTS),
-        (lambda self, z, y: self.total.__setattr__("data", z[0].detach().float()) or z, HAS_SIDE_EFFECTS),
-        (lambda self, z, y: self.total.numpy().fill(1) or z, HAS_SIDE_EFFECTS),
-        (lambda _, z, y: z + torch.rand((), generator=torch.Generator()), HAS_SIDE_EFFECTS),
+        (
+            lambda self, z, y: (z.register_hook(self.seen.append), z)[1],
+            side_effect("changes `Model.seen` in the backward pass"),
+        ),
+        (
+            lambda self, z, y: self.total.__setattr__("data", z[0].detach().float()) or z,
+            side_effect("changes `Model.total` in place"),
+        ),
+        (lambda self, z, y: self.total.numpy().fill(1) or z, side_effect("changes `Model.total`")),
+        (
+            lambda _, z, y: z + torch.rand((), generator=torch.Generator()),
+            side_effect("draws from its own `torch.Generator`"),
+        ),
         (lambda _, z, y: z + torch.rand((), generator=torch.default_generator), ""),
         (lambda _, z, y: 0 * z, CONSTANT_OUTPUTS),
         (lambda _, z, y: z * z.sum().item(), READS_VALUES),
-        (lambda _, z, y: z * random.random(), HAS_SIDE_EFFECTS),
+        (lambda _, z, y: z * random.random(), side_effect("changes the state of `random`")),
     ],
 )
 def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_cast: bool) -> None:

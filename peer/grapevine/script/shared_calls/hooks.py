@@ -469,11 +469,9 @@ class TorchHooks:
             )
 
     def _end_fast_forward(self) -> None:
-        """Drop the placeholders and caches of a fast-forward, before the training state is loaded."""
+        """Drop the placeholders of a fast-forward, before the training state is loaded."""
         self._allocate_gradients()
         self._placeholders.clear()
-        for signature in self.parts.communicator.profiler.signatures:
-            signature.inventory = None
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer step counts as a new training step.

@@ -29,6 +29,7 @@ from grapevine.script.shared_calls.calls.sharded_call import ShardedCall, Sharde
 from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
 from grapevine.script.shared_calls.checks.merge_rules import weight_of
+from grapevine.script.shared_calls.checks.output_attributes import OutputAttributes
 from grapevine.script.shared_calls.checks.scheduler import CheckScheduler
 from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
 from grapevine.script.shared_calls.checks.watch import StateWatcher
@@ -46,15 +47,14 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
 )
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
-from grapevine.script.shared_calls.tensors.call_context import seeded_rng
+from grapevine.script.shared_calls.tensors.call_context import has_hooks, seeded_rng
 from grapevine.script.shared_calls.tensors.digests import number_of, start_fingerprint
-from grapevine.script.shared_calls.tensors.inventory import ModuleInventory, ReusableInventory
+from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
 from grapevine.script.shared_calls.tensors.packing import (
     ADDED,
     SAME,
     PackedResult,
     describe,
-    on_host,
     pack,
     select_eager_outputs,
     unpack,
@@ -204,7 +204,8 @@ class ModuleCall(ShardableCall):
                 self._module, self._arguments, lambda given: _call(self._module, given), profiler.min_batch_norm
             )
             sharding_spec = check.run(before, required_samples)
-            watch = None if sharding_spec.obstacle else StateWatcher(list(self._module.modules()))
+            with OutputAttributes(self._module, sharding_spec.attributes).hidden():
+                watch = None if sharding_spec.obstacle else StateWatcher(self._inventory.layers)
         seconds = time.monotonic() - began
         costs = signature.costs
         if self.communicator.is_up_to_date and not is_free:  # a fast-forward runs the checks of many steps in a burst
@@ -268,11 +269,11 @@ class ModuleCall(ShardableCall):
         self.signature.recheck_policy.observe_values(self.signature.costs.num_calls, {"nodes": shard.num_nodes})
         if self.signature.recheck_policy.is_urgent and shards is not None:
             if self._is_over_budget:
-                shards.watch.undo_shard()
+                shards.undo()
                 raise NotShardable("")  # no obstacle, so only this call is replicated
             self._run_check()
             if not self._spec.shards_like(before) or self._spec.counts.keys() != before.counts.keys():
-                shards.watch.undo_shard()
+                shards.undo()
                 raise NotShardable(RESULTS)
 
     # Replicated forward passes
@@ -282,12 +283,7 @@ class ModuleCall(ShardableCall):
 
     @cached_property
     def _inventory(self) -> ModuleInventory:
-        """The module's submodules and parameters. A peer that is far behind reuses them between forward passes."""
-        if not self.is_far_behind:
-            return ModuleInventory(self._module)
-        if self.signature.inventory is None or not self.signature.inventory.is_current():
-            self.signature.inventory = ReusableInventory(self._module)
-        return self.signature.inventory
+        return ModuleInventory(self._module)
 
     def wait_for_device(self) -> None:
         if self._spec.batch_dims:  # otherwise it can't be sharded, and the planner does not need its duration
@@ -378,10 +374,12 @@ class ModuleCall(ShardableCall):
         return result
 
     def run_replicated(self) -> tuple[Any, bytes]:
+        attributes = OutputAttributes(self._module, self._spec.attributes)
+        before = attributes.values()
         result = self._run_seeded() if self.is_training else _call(self._module, self._given)
         assert self._arguments is not None
         try:
-            tree = flatten_tree(result, objects=True)
+            tree = flatten_tree(attributes.full_output(result, before), objects=True)
             structure = OutputStructure.of(tree, self._arguments)
         except OpaqueValue:
             return result, pack([], False)
@@ -417,7 +415,7 @@ class ModuleCall(ShardableCall):
                 self.communicator.profiler,
                 has_snapshot=not self.is_far_behind,
             )
-            if self._inventory.has_hooks:
+            if has_hooks(shards.layers, shards.parameters):
                 self.signature.refuse(HOOKS)
             elif not self._inventory.is_functional:
                 self._shards = shards
@@ -466,6 +464,7 @@ class ModuleCall(ShardableCall):
             isinstance(merge_rule, int) and (result.dim() <= merge_rule or result.shape[merge_rule] % len(rows))
             for result, merge_rule in pairs
         ):
+            self._shards.undo()
             raise NotShardable(RESULTS)
         sizes = [
             result.nbytes // len(rows) * self.rows if isinstance(merge_rule, int) else result.nbytes
@@ -482,6 +481,7 @@ class ModuleCall(ShardableCall):
         ):
             fits_float32 = result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool)
             if not (is_eager or fits_float32) or result.is_complex():
+                self._shards.undo()
                 raise NotShardable("it has large outputs that float32 can't represent")
             if isinstance(merge_rule, int):
                 dim = merge_rule
@@ -489,12 +489,9 @@ class ModuleCall(ShardableCall):
                 dim = SAME if merge_rule == "same" else ADDED
             results.append(describe(result, is_eager=is_eager, dim=dim, weight=weight_of(merge_rule, share, fraction)))
         if shard.statistics:
-            flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
-            vector = torch.cat([each.to(self._shards.device) for each in flat])
+            vector = self._shards.statistics.to_vector(shard.statistics, self._shards.device)
             results.append(describe(vector, is_eager=True, dim=ADDED, weight=fraction))
-        if all(each.value is None or each.value.is_cpu for each in results):
-            self.wait_for_device()
-        results = on_host(results)
+        results = self._shards.download(results)
         checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
         data = pack(results, [self._shards.seeds.shuffle])
         has_nan = any(each is not None and each.isnan().any() for each in checked)
@@ -537,7 +534,7 @@ class ModuleCall(ShardableCall):
         if self.is_far_behind and is_sharded:  # drop the running statistics, which arrive later with the model state
             unpacked = [(results[: len(structure.places)], extra) for results, extra in unpacked]
         count = len(structure.places)
-        if is_sharded and not self.is_far_behind and shards.statistics:
+        if is_sharded and not self.is_far_behind and shards.statistics.tensors:
             count += 1  # the running statistics follow the outputs, as one vector
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
@@ -562,16 +559,20 @@ class ModuleCall(ShardableCall):
         }
         call = ShardedCall(self.communicator, self._pending, self.signature, shards, sources, shard_ranges)
         if count > len(structure.places):
-            vector = upload(_merge(columns.pop()), shards.device)
-            values = vector.split_with_sizes([each.numel() for each in shards.statistics])
-            for statistic, value in zip(shards.statistics, values, strict=True):
-                statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
+            shards.statistics.load_vector(_merge(columns.pop()))
         assert self._arguments is not None
         tensors = [  # a `LazyResult` can't take on a tensor subclass, so gather such outputs now
             each.materialize() if isinstance(each, LazyResult) and not structure.is_plain(number) else each
             for number, each in enumerate(self._attach_outputs(call, columns))
         ]
         result = structure.build(tensors, self._arguments)
+        if self._spec.attributes:
+            result, values = result
+            # Code that runs on only one peer, such as a check, can reach an attribute, and could not gather it.
+            tree = flatten_tree(values)
+            shards.attributes.assign(
+                tree.build([each.materialize() if isinstance(each, LazyResult) else each for each in tree.leaves])
+            )
         if not self._spec.fills_input_dict:
             return result
         filled = self._given[0][0]

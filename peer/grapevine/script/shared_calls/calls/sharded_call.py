@@ -343,7 +343,9 @@ class ShardedCall:
         if not self.shards.has_snapshot:  # an edge per parameter would dominate the time of a fast-forwarded step
             parameters = parameters[:1]
             self._pending.placeholders.is_used = True
-        return [_CallNode.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
+        # `Function.apply` only adds support for `torch.func`, under which no pass is sharded, and costs three calls per parameter.
+        base: Any = super(torch.autograd.Function, _CallNode)
+        return [base.apply(self, len(inputs), *inputs, *parameters)]
 
     def attach(self, tokens: Sequence[Tensor], output: ShardedOutput, value: Tensor) -> Tensor:
         """Return a full-batch output as a tensor in the script's graph.

@@ -11,19 +11,23 @@ from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.calls.rng_history import CallSeeds
+from grapevine.script.shared_calls.checks.contents import versions_of
+from grapevine.script.shared_calls.checks.output_attributes import OutputAttributes
 from grapevine.script.shared_calls.checks.watch import StateWatcher
 from grapevine.script.shared_calls.profile.profiler import Profiler
 from grapevine.script.shared_calls.profile.sharding_spec import (
-    HAS_SIDE_EFFECTS,
     RESULTS,
     NotShardable,
     ShardingSpec,
     raising,
+    side_effect,
 )
 from grapevine.script.shared_calls.tensors.call_context import Precision, running_statistics, seeded_rng
 from grapevine.script.shared_calls.tensors.digests import number_of
+from grapevine.script.shared_calls.tensors.flat_buffers import FlatBuffers
 from grapevine.script.shared_calls.tensors.graphs import duplicate_outputs
 from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
+from grapevine.script.shared_calls.tensors.packing import PackedResult, describe, on_host
 from grapevine.script.shared_calls.tensors.rows import Rows, slice_arguments, slice_samples
 from grapevine.script.shared_calls.tensors.trees import (
     FlatTree,
@@ -35,7 +39,8 @@ from grapevine.script.shared_calls.tensors.trees import (
     tensors_of,
 )
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import call_module, next_node_number, version_of, with_torch_function
+from grapevine.system.torch_internals import call_module, next_node_number, with_torch_function
+from grapevine.training.devices import synchronize
 
 WEIGHTS_CHANGED: Final = (
     "this peer must recompute a shard, but the script changed the weights after the forward pass; read the model's outputs and "
@@ -50,7 +55,7 @@ class Shard:
         rows: Its sample range.
         inputs: Its differentiable arguments.
         results: Its output tensors.
-        statistics: The running statistics of the normalization layers after this shard.
+        statistics: The running statistics of the normalization layers after this shard, as flat copies.
         derived: A cache of tensors that were computed from the outputs, such as a loss.
         keeps_all: Whether `derived` caches all such tensors, including large ones.
         num_nodes: The size of its autograd graph.
@@ -78,6 +83,7 @@ class ShardRunner:
         kept: The shards that await their backward pass, by sample range.
         old_weights: The previous values of parameters that changed since the forward pass.
         seeds: The random seeds.
+        attributes: The attributes that are outputs.
         has_snapshot: Whether the arguments and the module's state were copied. False only while this peer is far behind in a fast-forward.
     """
 
@@ -95,7 +101,7 @@ class ShardRunner:
     ) -> None:
         self.size = size
         self._profiler = profiler
-        self.layers = [module, *inventory.submodules]
+        self.layers = inventory.layers
         self.parameters = inventory.parameters
         self.is_grad_enabled = torch.is_grad_enabled()
         self.trained = inventory.trained if self.is_grad_enabled else []
@@ -105,6 +111,7 @@ class ShardRunner:
         self._module = module
         self._spec = sharding_spec
         self.seeds = seeds
+        self.attributes = OutputAttributes(module, sharding_spec.attributes)
         self._differentiable_indices = [
             place
             for place, leaf in enumerate(arguments.leaves)
@@ -118,16 +125,22 @@ class ShardRunner:
             _ = self.watch  # take the snapshot now
         self._arguments = arguments._replace(leaves=leaves)
         self._watched: Sequence[Tensor] = self.parameters if has_snapshot else tensors_of(self._arguments)
-        self._versions = _versions(self._watched)
+        self._versions = versions_of(self._watched)
         self._were_trained = inventory.requires_grad
 
     @cached_property
-    def statistics(self) -> list[Tensor]:
-        return running_statistics(self.layers)
+    def statistics(self) -> FlatBuffers:
+        return FlatBuffers(running_statistics(self.layers))
 
     @cached_property
     def watch(self) -> StateWatcher:
-        return StateWatcher(self.layers, self.statistics)
+        with self.attributes.hidden():  # otherwise each step's outputs would keep those of the previous step alive
+            return StateWatcher(self.layers, self.statistics.tensors)
+
+    def undo(self) -> None:
+        """Undo the side effects of a shard. Raises ClusterError if that is impossible."""
+        with self.attributes.hidden():
+            self.watch.undo_shard()
 
     def sample_indices(self, rows: range) -> Rows:
         """Return the batch indices of a shard's samples. They are ascending, because the batch may be sorted by sequence length."""
@@ -163,15 +176,34 @@ class ShardRunner:
             NotShardable: If the shard raises an error, has side effects or returns unexpected outputs.
         """
         try:
-            shard = self._run(rows, None, self.watch)
+            with self.attributes.hidden():
+                shard = self._run(rows, None, self.watch)
         except (NotShardable, torch.OutOfMemoryError):
-            self.watch.undo_shard()
+            self.undo()
             raise
         except Exception as error:  # if this is a bug in the script, the replicated pass raises it again
-            self.watch.undo_shard()
+            self.undo()
             raise NotShardable(raising(error)) from None
         self.kept[rows] = shard
         return shard
+
+    def download(self, results: Sequence[PackedResult]) -> list[PackedResult]:
+        """Return a shard's outputs on the CPU. The same synchronization shows whether it changed small tensors on the device.
+
+        Raises:
+            NotShardable: If it did.
+        """
+        flags = [describe(each, is_eager=True) for each in self.watch.contents.differences()]
+        fetched = [*results, *flags]
+        if all(each.value is None or each.value.is_cpu for each in fetched):
+            synchronize(self.device)  # the shard's duration must include its kernels
+            return fetched
+        fetched = on_host(fetched)
+        if any(each.value for each in fetched[len(results) :]):
+            changed = self.watch.name_of(self.watch.contents.find_change())
+            self.undo()
+            raise NotShardable(side_effect(f"changes {changed}"))
+        return fetched[: len(results)]
 
     def take(self, rows: range) -> Shard:
         """Return a shard for its backward pass, recomputing it if it was not kept."""
@@ -188,11 +220,15 @@ class ShardRunner:
         Raises:
             ClusterError: If the weights changed and there is no copy of their previous values.
         """
-        versions = zip(self._watched, _versions(self._watched), self._versions, strict=True)
+        versions = zip(self._watched, versions_of(self._watched), self._versions, strict=True)
         if any(now != before and each not in self.old_weights for each, now, before in versions):
             raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
-        # The script may have called `eval` or `requires_grad_` since then.
-        now = StateWatcher(self.layers, self.statistics)
+        with self.attributes.hidden():
+            return self._run_in_old_state(rows, aliases)
+
+    def _run_in_old_state(self, rows: range, aliases: Sequence[Tensor] | None) -> Shard:
+        # The script may have called `eval` or `requires_grad_` since the forward pass.
+        now = StateWatcher(self.layers, self.statistics.tensors)
         pairs = zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self.watch.restore(only_modules=True)
@@ -209,7 +245,7 @@ class ShardRunner:
 
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: StateWatcher | None) -> Shard:
         """Run the module on one shard, and restore its running statistics. With `watch`, also verify its outputs and side effects."""
-        before = [each.clone() for each in self.statistics]
+        before = self.statistics.read()
         seed = number_of(self.seeds.seed, rows.start)
         try:
             # The backward pass of a tensor subclass turns `__torch_function__` off, but the call had it on.
@@ -227,25 +263,24 @@ class ShardRunner:
                 first = next_node_number()
                 result = self._call(arguments, aliases)
                 num_nodes = next_node_number() - first
-            after = [each.clone() for each in self.statistics]
+            after = self.statistics.read()
         finally:
-            for statistic, old in zip(self.statistics, before, strict=True):
-                statistic.data.copy_(old)
+            self.statistics.write(before)
         try:
-            tree = flatten_tree(result, objects=True)
+            tree = flatten_tree(self.attributes.take_output(result), objects=True)
             structure = OutputStructure.of(tree, given)
         except OpaqueValue:
             raise NotShardable(RESULTS) from None
         if watch is not None:
-            if watch.has_changed():
-                raise NotShardable(HAS_SIDE_EFFECTS)
+            if changed := watch.find_change(may_synchronize=False):
+                raise NotShardable(side_effect(f"changes {changed}"))
             has_side_effect = (
                 not returns_input_dict(arguments, result)
                 if self._spec.fills_input_dict
                 else has_changed(given, arguments)
             )
             if has_side_effect:
-                raise NotShardable(HAS_SIDE_EFFECTS)
+                raise NotShardable(side_effect("changes its arguments"))
             has_same_structure = self._spec.structure is not None and structure.matches(self._spec.structure)
             if not has_same_structure or duplicate_outputs(tensors_of(tree)) != self._spec.output_aliases:
                 raise NotShardable(RESULTS)
@@ -265,11 +300,6 @@ class ShardRunner:
             for each, alias in zip(self.trained, aliases[len(self._differentiable_indices) :], strict=True)
         }
         return torch.func.functional_call(self._module, replaced, args, options)
-
-
-def _versions(parameters: Sequence[Tensor]) -> list[int]:
-    """Return the version counters, which in-place operations increment."""
-    return [0 if each.is_inference() else version_of(each) for each in parameters]
 
 
 def _set_data(values: Mapping[Tensor, Tensor]) -> None:

@@ -21,12 +21,13 @@ from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.shared_calls.calls.dispatch import MISSING, ShardableCall, rows_of, size_of
 from grapevine.script.shared_calls.checks.watch import StateWatcher
 from grapevine.script.shared_calls.communicator import Communicator
-from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, HOOKS, NotShardable, ShardingSpec
+from grapevine.script.shared_calls.profile.sharding_spec import HOOKS, NotShardable, ShardingSpec, side_effect
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
 from grapevine.script.shared_calls.reduction.gradients import BackwardPass, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks, seeded_rng
 from grapevine.script.shared_calls.tensors.digests import number_of, start_fingerprint
+from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
 from grapevine.script.shared_calls.tensors.packing import describe, on_host, pack, unpack
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import synchronize
@@ -134,7 +135,7 @@ class TrainerStep(ShardableCall):
 
     def _watch(self) -> StateWatcher:
         """Take a snapshot of the model and the trainer, except for the trainer's metrics."""
-        return StateWatcher(list(self._model.modules()), objects=[self._trainer], ignored=self._metric_names)
+        return StateWatcher(ModuleInventory(self._model).layers, objects=[self._trainer], ignored=self._metric_names)
 
     def _run(self, number: int) -> Tensor:
         """Run one micro-batch, and return its loss."""
@@ -148,16 +149,16 @@ class TrainerStep(ShardableCall):
         watch = self._watch()
         buffers = [(each, each.clone()) for each in self._model.buffers()]
         loss = sum(map(self._run, range(1, self.rows)), self._run(0))
-        has_side_effects = (
-            watch.has_changed(may_renew=True)
-            or not self._has_plain_metrics()
-            or not all(torch.equal(*pair) for pair in buffers)
-        )
-        if has_hooks(list(self._model.modules()), self._parameters):
+        changed = self._find_change(watch) or ("" if all(torch.equal(*pair) for pair in buffers) else "a buffer")
+        if has_hooks(ModuleInventory(self._model).layers, self._parameters):
             self.signature.learn(ShardingSpec(HOOKS))
         else:
-            self.signature.learn(ShardingSpec(HAS_SIDE_EFFECTS if has_side_effects else ""))
+            self.signature.learn(ShardingSpec(side_effect(f"changes {changed}") if changed else ""))
         return loss
+
+    def _find_change(self, watch: StateWatcher) -> str:
+        """Return the name of something besides gradients and plain metrics that the micro-batches changed, or an empty string."""
+        return watch.find_change(may_renew=True) or ("" if self._has_plain_metrics() else "the trainer's metrics")
 
     def _has_plain_metrics(self) -> bool:
         return all(_is_metric(getattr(self._trainer, name)) for name in self._metric_names)
@@ -183,7 +184,7 @@ class TrainerStep(ShardableCall):
         return loss, pack([describe(loss, is_eager=True)], changes)
 
     def prepare(self) -> bool:
-        return not has_hooks(list(self._model.modules()), self._parameters)
+        return not has_hooks(ModuleInventory(self._model).layers, self._parameters)
 
     @contextmanager
     def _isolated(self, gradients: Gradients) -> Iterator[None]:
@@ -199,10 +200,10 @@ class TrainerStep(ShardableCall):
         watch = self._watch()
         with self._isolated(self._own.setdefault(rows, {})):
             loss, changes = self._compute(rows)
-            has_side_effects = watch.has_changed(may_renew=True) or not self._has_plain_metrics()
-        if has_side_effects:
+            changed = self._find_change(watch)
+        if changed:
             watch.undo_shard()
-            raise NotShardable(HAS_SIDE_EFFECTS)
+            raise NotShardable(side_effect(f"changes {changed}"))
         (packed,) = on_host([describe(loss, is_eager=True)])
         return pack([packed], changes), packed.value is not None and not packed.value.isnan()
 

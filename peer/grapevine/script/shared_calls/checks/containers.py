@@ -5,9 +5,10 @@ A large model has thousands of containers. Their items are stored in flat lists,
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from operator import is_
 from types import CodeType, FunctionType
 from typing import Any
@@ -32,16 +33,20 @@ class ContainerSnapshot:
     def __init__(self, dicts: Sequence[dict[Any, Any]], others: Sequence[Any]) -> None:
         self._dicts = dicts
         self._others = others
+        # A subclass can redefine its length, but `len` is several times faster.
+        self._length: Any = len if set(map(type, dicts)) <= {dict, OrderedDict} else dict.__len__
         self._sizes = self._current_sizes()
-        self._keys = [*chain.from_iterable(map(dict.keys, dicts))]
+        filled = [*compress(dicts, self._sizes)]
+        self._keys = [*chain.from_iterable(map(dict.keys, filled))]
+        self._views = [*map(dict.values, filled)]
         self.values = [*self._current_values()]
         self._items = [*chain.from_iterable(others)]
 
     def _current_sizes(self) -> list[int]:
-        return [*map(dict.__len__, self._dicts), *map(len, self._others)]
+        return [*map(self._length, self._dicts), *map(len, self._others)]
 
     def _current_values(self) -> Iterator[Any]:
-        return chain.from_iterable(map(dict.values, self._dicts))
+        return chain.from_iterable(self._views)
 
     def changes(self) -> Iterator[tuple[Any, Any]]:
         """Yield each container that has changed, with its earlier content."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import random
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import compress, repeat
+from operator import is_, ne, not_
 from typing import Any, Final
 
 import numpy
@@ -12,11 +13,23 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.devices.transfers import bytes_of, overwrite
+from grapevine.script.shared_calls.tensors.flat_buffers import FlatBuffers, flat_copy
 from grapevine.system.torch_internals import has_storage, storage_id, version_of
 
 #: Tensors and arrays up to this many elements are copied. For larger or trainable tensors, the check intercepts the writing operators.
 MAX_ELEMENTS: Final = 1 << 16
 KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, numpy.random.Generator, torch.Generator)
+#: All devices can concatenate these.
+_COMMON_DTYPES: Final = {
+    torch.float64,
+    torch.float32,
+    torch.float16,
+    torch.bfloat16,
+    torch.int64,
+    torch.int32,
+    torch.uint8,
+    torch.bool,
+}
 
 
 class ContentSnapshot:
@@ -27,62 +40,89 @@ class ContentSnapshot:
     """
 
     def __init__(self, values: Sequence[Any]) -> None:
-        self._tensors = [each for each in values if isinstance(each, Tensor) and has_storage(each)]
+        is_tensor = [*map(issubclass, map(type, values), repeat(Tensor))]
+        self._tensors: list[Tensor] = [*filter(has_storage, compress(values, is_tensor))]
         self._data = [each.data for each in self._tensors]  # an assignment to `.data` has no operator and no version
-        self._storage_versions = [*map(_storage_version, self._tensors)]
-        self._small = defaultdict[torch.device, list[Tensor]](list)
-        for each, data in zip(self._tensors, self._data, strict=True):
-            if _is_copied(each):
-                self._small[each.device].append(data)
-        self._bytes = [*map(_joined, self._small.values())]
-        self._others = [each for each in values if not isinstance(each, Tensor | random.SystemRandom)]
+        self._storage_versions = _storage_versions(self._tensors)
+        self._is_copied = [
+            (type(each) is Tensor or (type(each) is nn.Parameter and not each.requires_grad))
+            and not (each.is_nested or each.is_meta or each.is_quantized)
+            and 0 < each.nbytes <= MAX_ELEMENTS * each.itemsize
+            for each in self._tensors
+        ]
+        self._small = FlatBuffers([*compress(self._data, self._is_copied)]).groups if any(self._is_copied) else []
+        self._bytes = [*map(_joined, self._small)]
+        others = compress(values, map(not_, is_tensor))
+        self._others = [each for each in others if not isinstance(each, random.SystemRandom)]
         self._states = [*map(_state, self._others)]
 
-    def has_changed(self) -> bool:
-        """Return whether anything differs from the snapshot. This synchronizes each device that has small tensors once."""
-        return (
-            [*map(_storage_version, self._tensors)] != self._storage_versions
-            or not all(map(torch.equal, map(_joined, self._small.values()), self._bytes))
-            or not all(map(_is_equal, map(_state, self._others), self._states))
-        )
+    def find_change(self, *, may_synchronize: bool = True) -> object:
+        """Return a value that differs from the snapshot, or None. Without `may_synchronize`, it leaves out what `differences` compares."""
+        now = _storage_versions(self._tensors)
+        if now != self._storage_versions:
+            return next(compress(self._tensors, map(ne, now, self._storage_versions)))
+        for data, _ in self._changed_data(may_synchronize=may_synchronize):
+            return next(compress(self._tensors, map(is_, self._data, repeat(data))))
+        for other, state in zip(self._others, self._states, strict=True):
+            if not _is_equal(_state(other), state):
+                return other
+        return None
+
+    def differences(self) -> list[Tensor]:
+        """Return flags that show whether small tensors on accelerators changed. The caller can fetch them together with other values."""
+        return [
+            (_joined(group) != old).any() for group, old in zip(self._small, self._bytes, strict=True) if not old.is_cpu
+        ]
+
+    def _changed_data(self, *, may_synchronize: bool = True) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the data of each small tensor whose values changed, and its earlier bytes."""
+        for group, old in zip(self._small, self._bytes, strict=True):
+            if (may_synchronize or old.is_cpu) and not torch.equal(_joined(group), old):
+                parts = zip(group, old.split_with_sizes([each.nbytes for each in group]), strict=True)
+                yield from ((each, part) for each, part in parts if not torch.equal(bytes_of(each), part))
+
+    def sharing_memory(self, tensor: Tensor) -> Tensor:
+        """Return a watched tensor with the same storage as this one, or this one if there is none."""
+        memory = has_storage(tensor) and storage_id(tensor.untyped_storage())
+        return next(compress(self._tensors, (each == memory for each, _ in self._storage_versions)), tensor)
 
     def restore(self) -> bool:
         """Undo the changes, and return whether that was possible."""
-        if not self.has_changed():
+        if self.find_change() is None:
             return True
         is_complete = True
-        for tensor, data, (memory, version) in zip(self._tensors, self._data, self._storage_versions, strict=True):
-            if _storage_version(tensor)[0] != memory:
-                tensor.data = data
-            if not _is_copied(tensor) and _storage_version(tensor)[1] != version:
+        for number, (memory, version) in enumerate(_storage_versions(self._tensors)):
+            old_memory, old_version = self._storage_versions[number]
+            if memory != old_memory:
+                self._tensors[number].data = self._data[number]
+            if version != old_version and not self._is_copied[number]:
                 is_complete = False
-        for tensors, old in zip(self._small.values(), self._bytes, strict=True):
-            for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
-                if not torch.equal(bytes_of(each), part):
-                    overwrite(each, part.clone().view(each.dtype).view(each.shape))
+        for data, old in self._changed_data():
+            overwrite(data, old.clone().view(data.dtype).view(data.shape))
         for other, state in zip(self._others, self._states, strict=True):
             if not _is_equal(_state(other), state):
                 _set_state(other, state)
-        self._storage_versions = [*map(_storage_version, self._tensors)]
+        self._storage_versions = _storage_versions(self._tensors)
         return is_complete
 
 
-def _is_copied(tensor: Tensor) -> bool:
-    """Return whether the snapshot includes this tensor's values."""
-    is_plain = type(tensor) is Tensor or (type(tensor) is nn.Parameter and not tensor.requires_grad)
-    return (
-        is_plain
-        and 0 < tensor.numel() <= MAX_ELEMENTS
-        and not (tensor.is_nested or tensor.is_meta or tensor.is_quantized)
-    )
+def versions_of(tensors: Sequence[Tensor]) -> list[int]:
+    """Return the version counters, which in-place operations increment. Inference tensors have none, and get 0."""
+    try:
+        return [*map(version_of, tensors)]
+    except RuntimeError:
+        return [0 if each.is_inference() else version_of(each) for each in tensors]
 
 
-def _storage_version(tensor: Tensor) -> tuple[int, int]:
-    """Return a tensor's storage id and version counter."""
-    return storage_id(tensor.untyped_storage()), 0 if tensor.is_inference() else version_of(tensor)
+def _storage_versions(tensors: Sequence[Tensor]) -> list[tuple[int, int]]:
+    """Return each tensor's storage id and version counter."""
+    return [*zip(map(storage_id, map(Tensor.untyped_storage, tensors)), versions_of(tensors), strict=True)]
 
 
 def _joined(tensors: Sequence[Tensor]) -> Tensor:
+    """Return a copy of the bytes of tensors with the same dtype and device."""
+    if tensors[0].dtype in _COMMON_DTYPES:
+        return flat_copy(tensors).view(torch.uint8)
     return torch.cat([*map(bytes_of, tensors)])
 
 

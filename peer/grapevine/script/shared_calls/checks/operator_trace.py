@@ -25,6 +25,7 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
     MIXES_SAMPLES,
     READS_VALUES,
     NotShardable,
+    side_effect,
 )
 from grapevine.system import torch_internals as internals
 
@@ -141,6 +142,7 @@ class OperatorTracer(internals.TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.trace = OperatorTrace()
         self.obstacle = ""
+        self.refused_write: Tensor | None = None  # the script's tensor that the run tried to modify
         self._random_value = random_value
         self._jitters = jitters
         self._created = set(map(_memory, statistics))
@@ -163,8 +165,10 @@ class OperatorTracer(internals.TorchDispatchMode):
 
     def before_write(self, *written: Any) -> None:
         """Abort the run if it is about to modify a tensor that it did not create."""
-        if not all(map(self.owns_memory, _tensors(written))):
-            self.stop(HAS_SIDE_EFFECTS)
+        for tensor in _tensors(written):
+            if not self.owns_memory(tensor):
+                self.refused_write = tensor
+                self.stop(HAS_SIDE_EFFECTS)
 
     def before_read(self, tensor: Tensor) -> None:
         """Abort the run if it reads a sample-dependent float, as with `.item()`. The model may log that value, which can't be undone."""
@@ -226,7 +230,7 @@ class OperatorTracer(internals.TorchDispatchMode):
             self.before_write(named.get("running_mean"), named.get("running_var"))
         generator = named.get("generator")
         if generator is not None and generator.initial_seed() != SEED:
-            self.stop(HAS_SIDE_EFFECTS)
+            self.stop(side_effect("draws from its own `torch.Generator`"))
         if named.get("scale_grad_by_freq"):  # it couples the samples, which a small batch would rarely reveal
             self.stop(MIXES_SAMPLES)
         if info.dropout and named.get(info.dropout):
@@ -299,7 +303,7 @@ class _FunctionTracer(TorchFunctionMode):
         tracer.before_write(args[1:3])
         # Activation checkpointing reruns the layer in the backward pass, where each peer would update the statistics from its own shard.
         if internals.backward_pass_id() >= 0:
-            tracer.stop(HAS_SIDE_EFFECTS)
+            tracer.stop(side_effect("updates BatchNorm statistics again in the backward pass"))
         tracer.trace.uses_batch_statistics = True
         x = args[0]
         weight = options.get("weight")

@@ -12,9 +12,10 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from grapevine.script.devices.transfers import fetch
 from grapevine.script.shared_calls.checks.operator_trace import SEED, OperatorTrace, OperatorTracer
+from grapevine.script.shared_calls.checks.output_attributes import OutputAttributes, possible_outputs
 from grapevine.script.shared_calls.checks.rounding import NUM_SUMS, folded
 from grapevine.script.shared_calls.checks.watch import StateWatcher
-from grapevine.script.shared_calls.profile.sharding_spec import HAS_SIDE_EFFECTS, RESULTS, NotShardable
+from grapevine.script.shared_calls.profile.sharding_spec import RESULTS, NotShardable, side_effect
 from grapevine.script.shared_calls.reduction.gradients import captured
 from grapevine.script.shared_calls.tensors.call_context import Precision, running_statistics, seeded_rng
 from grapevine.script.shared_calls.tensors.graphs import (
@@ -23,6 +24,8 @@ from grapevine.script.shared_calls.tensors.graphs import (
     duplicate_outputs,
     reaches_outside_graph,
 )
+from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
+from grapevine.script.shared_calls.tensors.packing import CALL_BYTES
 from grapevine.script.shared_calls.tensors.rows import Rows, slice_arguments
 from grapevine.script.shared_calls.tensors.trees import (
     FlatTree,
@@ -92,14 +95,22 @@ class Sandbox:
         module: The module to check.
         arguments: Its flattened arguments.
         compute: Calls the module with `(args, kwargs)`.
+        attributes: The paths of the attributes to treat as outputs.
 
     Attributes:
         counters: The names of the global and closure variables that the runs changed, such as a call counter.
+        assigned: The paths of other attributes to which a run assigned tensors.
     """
 
-    def __init__(self, module: nn.Module, arguments: FlatTree, compute: Callable[[Any], Any]) -> None:
-        self.layers = list(module.modules())
-        self.parameters = list(module.parameters())
+    def __init__(
+        self, module: nn.Module, arguments: FlatTree, compute: Callable[[Any], Any], attributes: Sequence[str] = ()
+    ) -> None:
+        inventory = ModuleInventory(module)
+        self.layers = inventory.layers
+        self.parameters = inventory.parameters
+        self.assigned: tuple[str, ...] = ()
+        self._module = module
+        self._attributes = OutputAttributes(module, attributes)
         self.counters: set[str] = set()
         self._arguments = arguments
         self._compute = compute
@@ -126,6 +137,7 @@ class Sandbox:
                         stack.callback(buffers.update, replaced)
                         buffers.update({name: copies[id(each)] for name, each in replaced.items()})
             self._copies = [*copies.values()]
+            stack.enter_context(self._attributes.hidden())
             self._watch = StateWatcher(self.layers, self._copies)
             yield
 
@@ -169,7 +181,8 @@ class Sandbox:
                     if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
-                tree = flatten_tree(result, objects=True)
+                self._check_attributes(given)
+                tree = flatten_tree(self._attributes.take_output(result), objects=True)
                 fills_input_dict = returns_input_dict(arguments, result)
                 results = tensors_of(tree)
                 output_dependencies = {}
@@ -181,19 +194,22 @@ class Sandbox:
                 else:
                     changed_arguments = has_changed(given, arguments)
                 if changed_arguments:
-                    raise NotShardable(HAS_SIDE_EFFECTS)
+                    raise NotShardable(side_effect("changes its arguments"))
+                if changed := self._watch.find_change():
+                    self.assigned = possible_outputs(self._module, self._watch.assigned_attributes())
+                    raise NotShardable(side_effect(f"changes {changed}"))
                 if options.rows is None and not options.jitters:
                     if reaches_outside_graph(results, [*self._trained, *tensors_of(given)], first, tracer.owns_memory):
-                        raise NotShardable(HAS_SIDE_EFFECTS)
+                        raise NotShardable(
+                            side_effect("sends gradients to a tensor that is neither an argument nor its parameter")
+                        )
                     output_dependencies = dependencies(results) if options.grad_outputs_fn is not None else {}
-                if self._watch.has_changed():
-                    raise NotShardable(HAS_SIDE_EFFECTS)
                 if options.grad_outputs_fn is not None and is_grad_enabled:
                     grad_outputs = options.grad_outputs_fn(results, tracer.trace)
                     with tracer.tracing():
                         backward(results, grad_outputs)
-                    if self._watch.has_changed():
-                        raise NotShardable(HAS_SIDE_EFFECTS)
+                    if changed := self._watch.find_change():
+                        raise NotShardable(side_effect(f"changes {changed} in the backward pass"))
         except OpaqueValue:
             raise NotShardable(RESULTS) from None
         except Exception:
@@ -205,8 +221,11 @@ class Sandbox:
         has_unsupported_gradients = any(
             options.grad_outputs_fn is None or each.is_sparse or each.is_complex() for each in gradients.values()
         )
+        if tracer.refused_write is not None:
+            name = self._watch.name_of(self._watch.contents.sharing_memory(tracer.refused_write))
+            raise NotShardable(side_effect(f"changes {name} in place"))
         if tracer.obstacle or has_unsupported_gradients:
-            raise NotShardable(tracer.obstacle or HAS_SIDE_EFFECTS)
+            raise NotShardable(tracer.obstacle or side_effect("calls `backward`, or has sparse or complex gradients"))
         zeros = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
         owners = () if options.grad_outputs_fn is None else (*self._trained, *inputs)
         sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in map(id, owners)])
@@ -214,6 +233,18 @@ class Sandbox:
         return RunResult(
             values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, duplicate_outputs(results)
         )
+
+    def _check_attributes(self, given: FlatTree) -> None:
+        """Raise `NotShardable` if the assigned attributes are too large to send in each step, or if the script may read their `.grad`."""
+        num_bytes = 0
+        arguments = set(map(id, given.leaves))
+        for path, value in self._attributes.values().items():
+            for each in tensors_of(flatten_tree(value)):
+                num_bytes += each.nbytes
+                if num_bytes > CALL_BYTES:
+                    raise NotShardable(side_effect(f"keeps large tensors in attributes such as `{path}`"))
+                if each.requires_grad and (each.is_leaf or each.retains_grad or id(each) in arguments):
+                    raise NotShardable(side_effect(f"keeps a tensor with its own `.grad` in `{path}`"))
 
 
 def _has_gradient(leaf: Any) -> bool:

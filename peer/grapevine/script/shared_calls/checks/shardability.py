@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,10 +22,12 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
     HOOKS,
     IMPURE,
     ONE_SAMPLE,
+    READS_VALUES,
     SCRIPTED,
     NotShardable,
     ShardingSpec,
     raising,
+    side_effect,
 )
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.trees import FlatTree
@@ -46,7 +49,8 @@ class ShardabilityCheck:
     ) -> None:
         self._arguments = arguments
         self._min_batch_norm = min_batch_norm
-        self._sandbox = Sandbox(module, arguments, compute)
+        self._make_sandbox = partial(Sandbox, module, arguments, compute)
+        self._sandbox = self._make_sandbox()
 
     def run(self, before: ShardingSpec | None = None, required_samples: Sequence[int] = ()) -> ShardingSpec:
         """Run the check.
@@ -58,6 +62,20 @@ class ShardabilityCheck:
         Returns:
             How to shard the forward pass. If it is not shardable, `obstacle` gives the reason.
         """
+        first = self._try_candidates(before, required_samples)
+        if not (attributes := self._sandbox.assigned):
+            return first
+        self._sandbox = self._make_sandbox(attributes)
+        try:
+            second = self._try_candidates(before, required_samples)
+        except NotShardable as error:
+            return first.refused(error.args[0])
+        if not second.obstacle:
+            return second._replace(attributes=attributes)
+        return first.refused(second.obstacle) if second.obstacle.startswith((HAS_SIDE_EFFECTS, READS_VALUES)) else first
+
+    def _try_candidates(self, before: ShardingSpec | None, required_samples: Sequence[int]) -> ShardingSpec:
+        """Check the candidates in the current sandbox. Raises `NotShardable` if the module reads an attribute that should be an output."""
         sandbox = self._sandbox
         found: list[ShardingSpec] = []
         if has_hooks(sandbox.layers, sandbox.parameters):
@@ -70,7 +88,7 @@ class ShardabilityCheck:
                 sharding_spec = self._check_candidate(
                     ShardComparison(self._run, self._arguments.leaves, batch_dims, size, required_samples), rules
                 )
-                if sharding_spec.obstacle in ("", ONE_SAMPLE, *IMPURE):
+                if sharding_spec.obstacle in ("", ONE_SAMPLE) or sharding_spec.obstacle.startswith(IMPURE):
                     return sharding_spec._replace(counters=frozenset(sandbox.counters))
                 found.append(sharding_spec)
         return found[0] if found else ShardingSpec(ARGUMENTS)
@@ -117,7 +135,7 @@ class ShardabilityCheck:
                 output_aliases=run.output_aliases,
             )
             if self._sandbox.counters and not comparison.repeats_results():
-                return sharding_spec.refused(HAS_SIDE_EFFECTS)
+                return sharding_spec.refused(side_effect(f"reads and changes `{min(self._sandbox.counters)}`"))
             if comparison.size < 2:
                 return sharding_spec.refused(ONE_SAMPLE)
             if sharding_spec.uses_batch_statistics and comparison.size < 2 * self._min_batch_norm:

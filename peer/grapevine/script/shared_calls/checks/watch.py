@@ -1,49 +1,38 @@
-"""Detects and undoes the side effects of a forward pass on Python objects.
+"""Detects, names and undoes the side effects of a forward pass on the Python objects that it can reach (reachable.py).
 
-It watches the attributes of the modules, the containers and objects in them, and the global and closure variables that the script's
-own modules refer to. A change to a global number is tolerated, because scripts count forward passes that way. The shardability
-check restores such a counter, and verifies that the outputs don't depend on it.
+A change to a global number is tolerated, because scripts count forward passes that way. The shardability check restores such a
+counter, and verifies that the outputs don't depend on it.
 """
 
 from __future__ import annotations
 
-import random
-import sys
-from collections import deque
-from collections.abc import Collection, Hashable, Iterable, Sequence
-from contextlib import suppress
-from contextvars import copy_context
-from functools import cache, lru_cache, partial
-from itertools import chain, compress, filterfalse
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Final, cast
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from itertools import chain, compress
+from types import CellType, ModuleType
+from typing import Any, Final
 
-import numpy
 from torch import Tensor, nn
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.checks.containers import ContainerSnapshot, is_renewed, is_same
-from grapevine.script.shared_calls.checks.contents import KINDS, ContentSnapshot
-from grapevine.script.shared_calls.tensors.trees import PLAIN
-from grapevine.script.user_code import is_user_code
+from grapevine.script.shared_calls.checks.contents import ContentSnapshot
+from grapevine.script.shared_calls.checks.reachable import (
+    MAX_DEPTH,
+    MISSING,
+    ReachableState,
+    Variable,
+    read,
+    script_classes,
+)
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
+from grapevine.system.torch_internals import own_buffers, own_children, own_parameters
 
-#: Containers are watched down to MAX_DEPTH. For those with more than MAX_ITEMS items, only the length is watched.
-MAX_DEPTH: Final = 3
-MAX_ITEMS: Final = 2000
-MAX_CLASSES: Final = 1024
-#: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
-SCRATCH: Final = "bitsandbytes."
 CANNOT_UNDO: Final = (
     "the model modified a parameter or a large buffer during a sharded forward pass, and Grapevine can't undo that; "
     "make this change outside the forward pass, or use --split loader"
 )
-_CONTAINERS: Final = (dict, list, set, deque)
 _FLAG_TYPES: Final = frozenset({bool, int, float, str, type(None)})
-_MISSING: Final = object()
-#: The attributes that each module has.
-_USUAL: Final = frozenset(vars(nn.Module()))
+_NUMBER_TYPES: Final = frozenset({int, float})
 
 
 class StateWatcher:
@@ -54,151 +43,119 @@ class StateWatcher:
         changing: Tensors that may change, such as running statistics.
         objects: Additional objects to watch, such as a trainer.
         ignored: The attributes of these objects that may change.
+
+    Attributes:
+        contents: The snapshot of the tensors, arrays and generators.
     """
 
     def __init__(
         self,
         layers: Sequence[nn.Module],
-        changing: Iterable[Tensor] = (),
+        changing: Sequence[Tensor] = (),
         objects: Sequence[object] = (),
         ignored: Collection[str] = (),
     ) -> None:
-        self._dicts: list[Any] = []
-        self._collections: list[Any] = []
-        self._lengths: list[tuple[Any, int]] = []
-        self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = [
-            (vars(each), name, value) for each in objects for name, value in vars(each).items() if name not in ignored
-        ]
-        self._num_attributes = len(self._variables)
-        self._held: list[Any] = [random, numpy.random]
-        self._functions: set[FunctionType] = set()
-        self._seen = {id(each) for each in changing}
-        self._add_layers(layers)
-        for _, _, value in self._variables[: self._num_attributes]:
-            self._add(value, 1)
-        for value in copy_context().values():  # transformers collects the results of inner layers there
-            if isinstance(value, _CONTAINERS):
-                self._add(value, 1)
-        for cls in {type(each) for each in (*layers, *objects)}:
-            self._add_class(cls, 0)
-        self._contents = ContentSnapshot(self._held)
-        self._script_layers = [each for each in layers if _script_classes(cast(type, type(each)))]
-        self._containers = ContainerSnapshot(self._dicts, self._collections)
+        self._layers = layers
+        self._state = state = ReachableState(layers, changing, objects, ignored)
+        self.contents = ContentSnapshot(state.held)
+        self._tables = ContainerSnapshot(state.tables, ())
+        self._containers = ContainerSnapshot(state.dicts, state.collections)
 
-    def _add_layers(self, layers: Sequence[nn.Module]) -> None:
-        """Watch the parameters, buffers, children, hooks and attributes of modules."""
-        holders: list[Any] = [*map(own_parameters, layers), *map(own_buffers, layers)]
-        tables = chain(holders, map(own_children, layers), chain.from_iterable(map(hooks_of, layers)))
-        self._dicts += [each for each in tables if isinstance(each, dict)]  # the containers of TorchScript are no dicts
-        for layer in layers:
-            self._add_attributes(layer, _USUAL, 0)
-        for holder in filter(None, holders):
-            for tensor in holder.values():
-                self._add(tensor, 2)
-
-    def _add_class(self, cls: type, depth: int) -> None:
-        """Watch the attributes and methods of a class that the script defines, except its constructor."""
-        for each in _script_classes(cls):
-            for name, value in vars(each).items():
-                if isinstance(value, (*_CONTAINERS, *KINDS)) and not name.startswith("__"):
-                    self._add(value, 1)
-                elif name != "__init__":
-                    method = getattr(value, "__wrapped__", value)
-                    if isinstance(method, FunctionType):
-                        self._add_variables(method, depth)
-
-    def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
-        """Watch an object's `__dict__`, and the contents of its attributes except those in `skipped`."""
-        attributes = vars(owner)
-        self._dicts.append(attributes)
-        for name in filterfalse(skipped.__contains__, attributes):
-            value = attributes[name]
-            if type(value) not in _FLAG_TYPES:
-                self._add(value, depth + 1)
-
-    def _add(self, value: Any, depth: int) -> None:
-        """Watch a value, and recursively what it contains."""
-        if _is_skipped(cast(type, type(value))) or id(value) in self._seen or depth > MAX_DEPTH:
-            return
-        self._seen.add(id(value))
-        if isinstance(value, KINDS):
-            self._held.append(value)
-        elif isinstance(value, FunctionType):
-            self._add_variables(value, depth)
-        elif isinstance(value, partial):
-            for each in (value.func, *value.args):
-                self._add(each, depth)
-        elif isinstance(value, MethodType):
-            self._add(value.__func__, depth)
-        elif isinstance(value, type):
-            self._add_class(value, depth)
-        elif isinstance(value, (*_CONTAINERS, tuple)):
-            if len(value) > MAX_ITEMS:
-                self._lengths.append((value, len(value)))
-                return
-            if isinstance(value, dict):
-                self._dicts.append(value)
-            elif not isinstance(value, tuple):
-                self._collections.append(value)
-            for item in list(value.values() if isinstance(value, dict) else value):
-                self._add(item, depth + 1)
-        elif isinstance(value, ModuleType) or not (depth == 1 or _script_classes(cast(type, type(value)))):
-            return
-        elif isinstance(getattr(value, "__dict__", None), dict):
-            self._add_attributes(value, (), depth)
-
-    def _add_variables(self, function: FunctionType, depth: int) -> None:
-        """Watch the global and closure variables that a function of the script uses, including those of the functions that it calls."""
-        if function in self._functions or depth > MAX_DEPTH or not is_user_code(function.__code__.co_filename):
-            return
-        self._functions.add(function)
-        names = _names(function.__code__)
-        spaces = [function.__globals__]
-        modules = (each for each in map(function.__globals__.get, names) if type(each) is ModuleType)
-        spaces += [vars(each) for each in modules if (file := vars(each).get("__file__")) and is_user_code(file)]
-        places: list[tuple[Any, str]] = [(space, name) for space in spaces for name in names if name in space]
-        for place, name in (*places, *zip(function.__closure__ or (), function.__code__.co_freevars, strict=True)):
-            value = _read(place, name)
-            self._variables.append((place, name, value))
-            if isinstance(value, FunctionType):
-                self._add_variables(value, depth + 1)
-            else:
-                self._add(value, 1)
+    @property
+    def _script_layers(self) -> list[nn.Module]:
+        return [*compress(self._layers, map(script_classes, map(type, self._layers)))]
 
     def switches(self, arguments: Iterable[object], counters: Collection[str]) -> int:
         """Return a hash of the flags in the watched state and in these arguments: booleans, strings, and which numbers are zero.
 
         A model often takes another branch if one of them changes. The variables named in `counters` are left out.
         """
-        attributes = self._containers.values
-        values = (*arguments, *attributes, *[value for _, name, value in self._variables if name not in counters])
-        options = compress(values, map(_FLAG_TYPES.__contains__, map(type, values)))
-        return hash(tuple([each if type(each) is str else not each for each in options]))
+        variables = [value for _, name, value in self._state.variables if name not in counters]
+        values = chain(arguments, self._state.settings, self._containers.values, variables)
+        return hash(tuple([each if type(each) is str else not each for each in values if type(each) in _FLAG_TYPES]))
 
     def numbers(self, counters: Collection[str]) -> dict[Hashable, object]:
         """Return the numbers that the script's own modules can read, such as the epoch."""
-        named = [((id(place), name), value) for place, name, value in self._variables if name not in counters]
-        named += [((id(layer), name), value) for layer in self._script_layers for name, value in vars(layer).items()]
-        return {name: value for name, value in named if type(value) in (int, float)}
+        layers = self._script_layers
+        numbers: dict[Hashable, object] = {
+            (key, name): value
+            for key, items in zip(map(id, layers), map(dict.items, map(vars, layers)), strict=True)
+            for name, value in items
+            if type(value) in _NUMBER_TYPES
+        }
+        return {
+            (id(place), name): value
+            for place, name, value in self._state.variables
+            if type(value) in _NUMBER_TYPES and name not in counters
+        } | numbers
 
     def counters(self) -> set[str]:
         """Return the names of the global and closure variables that changed."""
-        return {name for place, name, old in self._variables if _read(place, name) is not old}
+        return {name for _, name, _ in _reassigned(self._state.variables)}
 
-    def has_changed(self, *, may_renew: bool = False) -> bool:
-        """Return whether the state differs from the snapshot. With `may_renew`, replacing an object with an equivalent one is no change."""
-        for number, (place, name, old) in enumerate(self._variables):
-            new = _read(place, name)
-            is_counter = (
-                number >= self._num_attributes and isinstance(old, int | float) and isinstance(new, int | float)
-            )
-            if not (is_counter or is_same(old, new)):
-                return True
-        return (
-            not all(may_renew and is_renewed(*each) for each in self._containers.changes())
-            or any(len(container) != length for container, length in self._lengths)
-            or self._contents.has_changed()
-        )
+    def assigned_attributes(self) -> list[tuple[nn.Module, str]]:
+        """Return the attributes of the script's own modules that have a new value, unless the script can read them through `__dict__`."""
+        if not self._state.names.isdisjoint(("__dict__", "vars")):
+            return []
+        before = {id(table): old for table, old in self._tables.changes()}
+        return [
+            (layer, name)
+            for layer in self._script_layers
+            if id(vars(layer)) in before
+            for name in _changed_keys(vars(layer), before[id(vars(layer))])
+            if name in vars(layer)
+        ]
+
+    def find_change(self, *, may_renew: bool = False, may_synchronize: bool = True) -> str:
+        """Return the name of something that differs from the snapshot, or an empty string.
+
+        Args:
+            may_renew: Whether an object may be replaced with an equivalent one.
+            may_synchronize: Whether to compare the values on accelerators. Otherwise, the caller reads `contents.differences()`.
+        """
+        for variables, counter_types in ((self._state.attributes, ()), (self._state.variables, (int, float))):
+            for place, name, old in _reassigned(variables):
+                new = read(place, name)
+                if not (is_same(old, new) or (isinstance(old, counter_types) and isinstance(new, counter_types))):
+                    return f"`{name}`"
+        for container, old in chain(self._tables.changes(), self._containers.changes()):
+            if not (may_renew and is_renewed(container, old)):
+                for owner, table in self._named_tables():
+                    if table is container and (keys := _changed_keys(table, old)):
+                        return f"`{owner}.{keys[0]}`"
+                return self.name_of(container)
+        for container, length in self._state.lengths:
+            if len(container) != length:
+                return self.name_of(container)
+        changed = self.contents.find_change(may_synchronize=may_synchronize)
+        return "" if changed is None else self.name_of(changed)
+
+    def _named_tables(self) -> Iterator[tuple[str, Any]]:
+        """Yield each mapping whose keys are attributes of a module, after the name of the module's class."""
+        for layer in self._layers:
+            for table in (vars(layer), own_parameters(layer), own_buffers(layer), own_children(layer)):
+                yield type(layer).__name__, table
+
+    def name_of(self, value: object) -> str:
+        """Return the attribute or variable through which the script reaches a value, for a message."""
+        if isinstance(value, ModuleType):
+            return f"the state of `{value.__name__}`"
+        state = self._state
+        searched = set(map(id, (*state.dicts, *state.collections)))
+        level = [(f"{owner}.{key}", each) for owner, table in self._named_tables() for key, each in table.items()]
+        level += [(name, each) for _, name, each in (*state.attributes, *state.variables)]
+        for _ in range(2 * MAX_DEPTH):  # an object and its `__dict__` are two levels
+            inner: list[tuple[str, Any]] = []
+            for name, each in level:
+                if each is value:
+                    return f"`{name}`"
+                if id(each) in searched:
+                    searched.remove(id(each))
+                    inner += [(name, item) for item in (dict.values(each) if isinstance(each, dict) else each)]
+                elif type(each).__dictoffset__ and id(space := getattr(each, "__dict__", None)) in searched:
+                    inner.append((name, space))
+            level = inner
+        return f"an object of type {type(value).__name__}"
 
     def undo_shard(self) -> None:
         """Undo the side effects of a shard.
@@ -215,43 +172,30 @@ class StateWatcher:
         Args:
             only_modules: Restore only attributes and containers, but not variables, tensor values or generators.
         """
+        self._tables.restore()
         self._containers.restore()
         if only_modules:
             return True
-        for container, length in self._lengths:
+        for container, length in self._state.lengths:
             if isinstance(container, list):
                 del container[length:]
-        for place, name, old in self._variables:
-            if old is not _MISSING and _read(place, name) is not old:
+        for place, name, old in _reassigned(self._state.attributes + self._state.variables):
+            if old is not MISSING:
                 if isinstance(place, CellType):
                     place.cell_contents = old
                 else:
                     place[name] = old
-        return self._contents.restore()
+        return self.contents.restore()
 
 
-def _read(place: dict[str, Any] | CellType, name: str) -> Any:
-    """Return the value of a variable in a namespace or a closure cell, or `_MISSING`."""
-    if isinstance(place, dict):
-        return place.get(name, _MISSING)
-    with suppress(ValueError):
-        return place.cell_contents
-    return _MISSING
+def _reassigned(variables: Sequence[Variable]) -> list[Variable]:
+    """Return the variables that now refer to another object."""
+    return [
+        (place, name, old)
+        for place, name, old in variables
+        if (place[name] if type(place) is dict and name in place else read(place, name)) is not old
+    ]
 
 
-@lru_cache(MAX_CLASSES)
-def _is_skipped(cls: type) -> bool:
-    return issubclass(cls, (*PLAIN, nn.Module)) or str(cls.__module__).startswith(SCRATCH)
-
-
-@lru_cache(MAX_CLASSES)
-def _script_classes(cls: type) -> tuple[type, ...]:
-    """Return those of a class and its bases that the script defines."""
-    files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in cls.__mro__)
-    return tuple(each for each, file in zip(cls.__mro__, files, strict=True) if file and is_user_code(file))
-
-
-@cache
-def _names(code: CodeType) -> frozenset[str]:
-    """Return the global and attribute names that a code object uses, including its nested functions."""
-    return frozenset(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+def _changed_keys(new: dict[str, Any], old: dict[str, Any]) -> list[str]:
+    return [key for key in {**old, **new} if not is_same(old.get(key, MISSING), new.get(key, MISSING))]

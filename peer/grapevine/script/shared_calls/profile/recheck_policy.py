@@ -60,11 +60,13 @@ class RecheckPolicy:
 
     def observe_values(self, call: int, values: Mapping[Hashable, object]) -> None:
         """Update the watched values, and require a check if one changed after it had been stable."""
+        room = MAX_WATCHED_VALUES - len(self._watched)
         for name, value in values.items():
-            if (watched := self._watched.get(name)) is None:
-                if len(self._watched) < MAX_WATCHED_VALUES:
+            if name not in self._watched:
+                if room > 0:
+                    room -= 1
                     self._watched[name] = _WatchedValue(value, call)
-            elif watched.value != value:
+            elif (watched := self._watched[name]).value != value:
                 if call - watched.since >= watched.patience and call != self._last_checked_call:
                     self.is_urgent = True
                     watched.patience = 4 * watched.patience or 2

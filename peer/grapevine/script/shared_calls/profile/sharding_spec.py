@@ -24,7 +24,7 @@ SCRIPTED: Final = "it contains TorchScript, whose state the shardability check c
 UNKNOWN_MEAN_WEIGHTS: Final = "it computes a mean with unknown sample weights"
 SHAPES: Final = "the dimensions of its outputs depend on the batch size"
 UNCHECKED: Final = "its shardability check would exceed the time budget"
-#: With these obstacles, every peer must run the forward pass itself, and can't take its outputs from the log.
+#: If its obstacle starts with one of these, every peer must run the forward pass itself, and can't take its outputs from the log.
 IMPURE: Final = (HAS_SIDE_EFFECTS, READS_VALUES, HOOKS, RESULTS)
 
 #: How one output of the shards is merged: concatenated along this dimension, identical on all shards, summed, or averaged.
@@ -33,6 +33,11 @@ MergeRule: TypeAlias = int | Literal["same", "sum", "mean"]
 
 class NotShardable(Exception):
     """Raised when a check or a shard shows that a forward pass can't be sharded. Its argument is the obstacle."""
+
+
+def side_effect(action: str) -> str:
+    """Return the obstacle for a side effect, such as "changes `Model.total`"."""
+    return f"{HAS_SIDE_EFFECTS} (it {action})"
 
 
 def raising(error: Exception) -> str:
@@ -60,6 +65,7 @@ class ShardingSpec(NamedTuple):
         output_dependencies: For each output, the other outputs on which it depends.
         output_aliases: For each output that repeats an earlier one, the index of that one.
         counters: The names of the numeric variables outside the module that the forward pass changes.
+        attributes: The paths of the attributes that the forward pass only overwrites. `structure` includes them as outputs.
     """
 
     obstacle: str
@@ -76,10 +82,11 @@ class ShardingSpec(NamedTuple):
     output_dependencies: Mapping[int, frozenset[int]] = {}
     output_aliases: Mapping[int, int] = {}
     counters: frozenset[str] = frozenset()
+    attributes: tuple[str, ...] = ()
 
     def refused(self, obstacle: str) -> ShardingSpec:
         """Return a copy that forbids sharding for this reason."""
-        return self._replace(obstacle=obstacle, structure=None if obstacle in IMPURE else self.structure)
+        return self._replace(obstacle=obstacle, structure=None if obstacle.startswith(IMPURE) else self.structure)
 
     def shards_like(self, other: ShardingSpec | None) -> bool:
         """Return whether both allow sharding, and split the arguments and merge the outputs in the same way."""

@@ -22,7 +22,6 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
     UNCHECKED,
     ShardingSpec,
 )
-from grapevine.script.shared_calls.tensors.inventory import ReusableInventory
 
 #: Rates are computed from this many recent forward passes.
 NUM_RATES: Final = 7
@@ -209,7 +208,6 @@ class CallSignature:
         self.first_unchecked_step: int | None = None
         self.uses_rng: bool | None = None
         self._retry_delay = 1  # forward passes between the next failed check and its retry
-        self.inventory: ReusableInventory | None = None  # cached during a fast-forward
         self.was_checked_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
         self.must_replicate = False
         self.replicated_seconds = 0.0

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import chain, compress, repeat
 from typing import Final
 
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.shared_calls.tensors.inventory import values_in
 from grapevine.system.torch_internals import (
     GLOBAL_HOOKS,
     NormBase,
@@ -86,17 +88,17 @@ def has_hooks(layers: Sequence[nn.Module], parameters: Sequence[Tensor]) -> bool
     """Return whether a hook of the script would see a shard's activations or gradients instead of those of the full batch."""
     if any(GLOBAL_HOOKS):
         return True
-    for before, after, before_backward, after_backward in map(hooks_of, layers):
-        if before_backward or after_backward:
+    tables = [*chain.from_iterable(map(hooks_of, layers))]
+    if any(tables):
+        if any(tables[2::4] + tables[3::4]):  # the backward hooks
             return True
-        if after or before:
-            hooks = (*after.values(), *before.values())
-            if any(str(getattr(hook, "__module__", "")).partition(".")[0] not in KNOWN_PACKAGES for hook in hooks):
-                return True
-    return any(map(any, map(gradient_hooks_of, parameters)))
+        packages = set(map(str, map(getattr, values_in(tables), repeat("__module__"), repeat(""))))
+        if any(each.partition(".")[0] not in KNOWN_PACKAGES for each in packages):
+            return True
+    return any(chain.from_iterable(map(gradient_hooks_of, parameters)))
 
 
 def running_statistics(layers: Sequence[nn.Module]) -> list[Tensor]:
     """Return the running statistics that the normalization layers update in a forward pass."""
-    norms = (layer for layer in layers if isinstance(layer, NormBase) and layer.training)
-    return [buffer for layer in norms for buffer in own_buffers(layer).values() if buffer is not None]
+    norms = compress(layers, map(issubclass, map(type, layers), repeat(NormBase)))
+    return values_in([own_buffers(layer) for layer in norms if layer.training])

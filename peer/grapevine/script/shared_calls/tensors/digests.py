@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from operator import add
 from typing import Any, Final
@@ -40,9 +40,9 @@ def start_fingerprint(
 ) -> Callable[[], Fingerprint]:
     """Launch the kernels of `fingerprint`, and return a function that waits for its result."""
     with torch.no_grad(), as_plain_tensors():
-        inputs = _evenly_spaced([each for each in inputs if _is_dense(each)])
+        inputs = _evenly_spaced(_dense(inputs))
         trained = _evenly_spaced([each for each in parameters if each.requires_grad] or list(parameters))
-        samples = [_few_elements(each) for each in trained if _is_dense(each)]
+        samples = _few_elements(_dense(trained))
         is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
         build = partial(_from_values, settings, len(samples), HALF_TOLERANCE if is_half else TOLERANCE)
         return start_fetch([*samples, *chain.from_iterable(map(_sums, inputs))], build)
@@ -59,26 +59,36 @@ def _from_values(settings: tuple[float, ...], num_weights: int, tolerance: float
     )
 
 
-def _is_dense(tensor: Tensor) -> bool:
-    return tensor.layout is torch.strided and not (
-        tensor.is_nested or tensor.is_meta or tensor.is_quantized or tensor.is_complex()
-    )
+def _dense(tensors: Sequence[Tensor]) -> list[Tensor]:
+    return [
+        each
+        for each in tensors
+        if each.layout is torch.strided
+        and not (each.is_nested or each.is_meta or each.is_quantized or each.dtype.is_complex)
+    ]
 
 
 def _evenly_spaced(tensors: list[Tensor]) -> list[Tensor]:
     """Return at most `MAX_TENSORS` of the tensors, evenly spaced."""
-    count = min(len(tensors), MAX_TENSORS)
-    return [tensors[number * (len(tensors) - 1) // max(count - 1, 1)] for number in range(count)]
+    last = len(tensors) - 1
+    if last < MAX_TENSORS:
+        return tensors
+    return [tensors[number * last // (MAX_TENSORS - 1)] for number in range(MAX_TENSORS)]
 
 
-def _few_elements(parameter: Tensor) -> Tensor:
-    """Return a few elements along the longest dimension. The choice does not depend on the memory format."""
-    if not parameter.dim() or not parameter.numel():
-        return parameter.reshape(-1)
-    shape = parameter.shape
+def _few_elements(parameters: Sequence[Tensor]) -> list[Tensor]:
+    """Return a few elements along the longest dimension of each parameter. The choice does not depend on the memory format."""
+    return [each.as_strided(*_sample_layout(each.shape, each.stride())) for each in parameters]
+
+
+@lru_cache(1024)
+def _sample_layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[tuple[int], tuple[int]]:
+    """Return the shape and the stride of the view that has these elements."""
+    if shape.numel() < 2:
+        return (shape.numel(),), (1,)
     size = max(shape)
     step = size // NUM_ELEMENTS + 1
-    return parameter.as_strided((-(-size // step),), (step * parameter.stride(shape.index(size)),))
+    return (-(-size // step),), (step * strides[shape.index(size)],)
 
 
 def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:

@@ -1,61 +1,83 @@
-"""Lists the submodules and parameters of a model. A fast-forward caches the lists, because building them would dominate its time."""
+"""Lists the submodules and parameters of a model. The module tree is walked once, and again only if a guard shows that it changed."""
 
 from __future__ import annotations
 
-from itertools import chain, compress
-from operator import attrgetter, is_
-from typing import Any
+import weakref
+from collections.abc import Iterable, Sequence
+from itertools import chain, compress, repeat
+from operator import attrgetter, call, methodcaller
+from typing import Any, Final
 
 from torch import nn
-from torch.utils.hooks import RemovableHandle
 
-from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.system.torch_internals import own_children, own_parameters
 
-_requires_grad = attrgetter("requires_grad")
+_values: Final = methodcaller("values")
+_listing_methods: Final = attrgetter("parameters", "named_parameters", "modules", "named_modules")
+
+
+def values_in(tables: Iterable[Any]) -> list[Any]:
+    """Return the values of all these mappings, except None."""
+    return [each for each in chain.from_iterable(map(_values, filter(None, tables))) if each is not None]
+
+
+class _ModuleTree:
+    """The result of `module.modules()`. It keeps no module alive, so the script can free any part of its model."""
+
+    def __init__(self, layers: Sequence[nn.Module]) -> None:
+        self._layers = [*map(weakref.ref, layers)]
+        self._edges = _edges(layers)
+
+    def layers(self) -> list[nn.Module] | None:
+        """Return the modules, or None if the tree changed. As long as all of them are alive, their ids identify them."""
+        layers = [each for each in map(call, self._layers) if each is not None]
+        return layers if len(layers) == len(self._layers) and _edges(layers) == self._edges else None
+
+
+def _edges(layers: Sequence[nn.Module]) -> tuple[list[int], list[int]]:
+    """Return the number of children of each module, and the ids of all children."""
+    tables = [*map(own_children, layers)]
+    return [*map(len, tables)], [*map(id, chain.from_iterable(map(_values, filter(None, tables))))]
+
+
+#: By the id of the root, because a module need not be hashable. An entry is removed with its root.
+_trees: Final[dict[int, _ModuleTree]] = {}
+
+
+def _layers_of(module: nn.Module) -> list[nn.Module]:
+    key = id(module)
+    if key not in _trees:
+        weakref.finalize(module, _trees.pop, key, None)
+    elif (known := _trees[key].layers()) is not None:
+        return known
+    layers = [*module.modules()]
+    _trees[key] = _ModuleTree(layers)
+    return layers
 
 
 class ModuleInventory:
-    """The current contents of a module. It does not keep the module itself alive.
+    """The current contents of a module.
 
     Attributes:
-        parameters: All parameters.
-        submodules: All modules inside it.
+        layers: The module and all modules inside it, as `modules()` returns them.
+        parameters: All parameters, as `parameters()` returns them.
         requires_grad: The flag of each parameter.
         trained: The parameters that require gradients.
-        has_hooks: Whether the script registered hooks that prevent sharding.
-        is_functional: Whether plain tensors replace some parameters.
     """
 
     def __init__(self, module: nn.Module) -> None:
-        layers = list(module.modules())
-        self.parameters = list(module.parameters())
-        self.submodules = layers[1:]
-        self.requires_grad: list[bool] = list(map(_requires_grad, self.parameters))
-        self.trained = list(compress(self.parameters, self.requires_grad))
-        self.has_hooks = has_hooks(layers, self.parameters)
-        self.is_functional = not all(isinstance(each, nn.Parameter) for each in self.parameters)  # `functional_call`
+        self.parameters: list[nn.Parameter]
+        if _listing_methods(type(module)) == _listing_methods(nn.Module) and "parameters" not in vars(module):
+            self.layers = _layers_of(module)
+            found = values_in(map(own_parameters, self.layers))
+            self.parameters = [*dict(zip(map(id, found), found, strict=True)).values()]
+        else:
+            self.layers = [*module.modules()]
+            self.parameters = [*module.parameters()]
+        self.requires_grad = [each.requires_grad for each in self.parameters]
+        self.trained = [*compress(self.parameters, self.requires_grad)]
 
-
-class ReusableInventory(ModuleInventory):
-    """An inventory that can cheaply check whether it is still up to date."""
-
-    def __init__(self, module: nn.Module) -> None:
-        super().__init__(module)
-        layers = [module, *self.submodules]
-        tables: list[dict[str, Any]] = [*map(own_children, layers), *map(own_parameters, layers)]
-        self._empty = [each for each in tables if not each]
-        self._views = [each.values() for each in tables if each]
-        self._values = list(chain.from_iterable(self._views))
-        self._num_hooks = RemovableHandle.next_id
-
-    def is_current(self) -> bool:
-        """Return whether the module is unchanged."""
-        values = list(chain.from_iterable(self._views))
-        return (
-            self._num_hooks == RemovableHandle.next_id
-            and not (self.has_hooks or any(self._empty))
-            and len(values) == len(self._values)
-            and all(map(is_, values, self._values))
-            and self.requires_grad == list(map(_requires_grad, self.parameters))
-        )
+    @property
+    def is_functional(self) -> bool:
+        """Whether plain tensors replace some parameters, as in `functional_call`."""
+        return not all(map(isinstance, self.parameters, repeat(nn.Parameter)))
