@@ -503,7 +503,10 @@ class ModuleCall(ShardableCall):
             data = split(entry.data)
         except ValueError:
             return MISSING
-        return self._assemble(data, [*sources] or [range(self.rows)], sources)
+        result = self._assemble(data, [*sources] or [range(self.rows)], sources)
+        if self._shards is not None and self._shards.has_snapshot and self.is_training:
+            self._unread.before_return(self._shards, result)
+        return result
 
     def _assemble(self, data: Sequence[bytes], shard_ranges: Sequence[range], sources: dict[range, int]) -> Any:
         """Merge the serialized outputs of all shards into the value that the module would have returned.

@@ -84,6 +84,7 @@ class ShardedCall:
         shard_ranges: The sample ranges of all shards.
         large_results: Weak references to the outputs that are a `LazyResult`.
         was_exact: Whether this peer had current weights during the forward pass, rather than fast-forwarding.
+        is_released: Whether a backward pass released its graph, so that no other one can follow.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class ShardedCall:
         self._pass = _BackwardState(-1)
         self.large_results: list[weakref.ref[Any]] = []
         self.was_exact = communicator.is_up_to_date
+        self.is_released = False
         self._pending = pending
         self._shard_sizes: ShardSizes = {}
         for rows, peer in sorted(sources.items(), key=lambda pair: pair[1]):
@@ -403,6 +405,7 @@ class _CallNode(torch.autograd.Function):
         inputs = context.inputs
         if context.call is None:
             context.inputs = ()
+            call.is_released = True
         with call.timed():
             gradients = call.backward(inputs)
             num_edges = len(context.needs_input_grad) - 2

@@ -82,6 +82,7 @@ class ShardRunner:
         trained: The parameters that get gradients.
         kept: The shards that await their backward pass, by sample range.
         old_weights: The previous values of parameters that changed since the forward pass.
+        is_outdated: Whether an optimizer stepped without such a copy. The version counters don't show that for all optimizers.
         seeds: The random seeds.
         attributes: The attributes that are outputs.
         has_snapshot: Whether the arguments and the module's state were copied. False only while this peer is far behind in a fast-forward.
@@ -108,6 +109,7 @@ class ShardRunner:
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
+        self.is_outdated = False
         self._module = module
         self._spec = sharding_spec
         self.seeds = seeds
@@ -221,7 +223,7 @@ class ShardRunner:
             ClusterError: If the weights changed and there is no copy of their previous values.
         """
         versions = zip(self._watched, versions_of(self._watched), self._versions, strict=True)
-        if any(now != before and each not in self.old_weights for each, now, before in versions):
+        if any((now != before or self.is_outdated) and each not in self.old_weights for each, now, before in versions):
             raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
         with self.attributes.hidden():
             return self._run_in_old_state(rows, aliases)

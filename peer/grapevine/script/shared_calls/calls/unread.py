@@ -1,6 +1,7 @@
 """Keeps a `LazyResult` correct if the script reads it after the optimizer step.
 
-If a peer is late at that point, the others must recompute its shard with the weights that the forward pass used.
+If a peer is late at that point, the others must recompute its shard with the weights that the forward pass used. So these
+are copied, unless the script provably never reads the output again (output_variables.py).
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
+from grapevine.script.shared_calls.calls.output_variables import OutputVariables
 from grapevine.script.shared_calls.calls.sharded_call import ShardedCall
+from grapevine.script.shared_calls.calls.shards import ShardRunner
 
 
 class UnreadCalls:
@@ -22,12 +25,28 @@ class UnreadCalls:
         self._new: list[weakref.ref[ShardedCall]] = []
         self._old: list[weakref.ref[ShardedCall]] = []
         self._has_stepped = False
+        self._latest: tuple[weakref.ref[ShardedCall], OutputVariables] | None = None
 
     def add(self, call: ShardedCall) -> None:
         self._new = [*(each for each in self._new if each() not in (None, call)), weakref.ref(call)]
 
+    def before_return(self, shards: ShardRunner, result: object) -> None:
+        """Note which variables receive the result of a sharded forward pass, if it has lazy outputs."""
+        if any(call.shards is shards for call in _alive(self._new[-1:])):
+            self._latest = self._new[-1], OutputVariables(result)
+
+    def _find_dead_outputs(self) -> None:
+        """Examine the latest forward pass. The variables of an earlier one may have been assigned again."""
+        if self._latest is not None:
+            (reference, variables), self._latest = self._latest, None
+            call = reference()
+            unread = [] if call is None else [*filter(_is_unread, call.large_results)]
+            if call is not None and unread and call.is_released and variables.are_dead(unread):
+                call.shards.is_outdated = True
+
     def before_training_call(self) -> None:
         """Mark the tracked forward passes as old if the optimizer stepped since."""
+        self._latest = None
         if self._has_stepped:
             self._old = self._old + self._new
             self._new = []
@@ -38,13 +57,18 @@ class UnreadCalls:
         old = _alive(self._old)
         self._old = []
         self._has_stepped = True
+        self._find_dead_outputs()
         for call in old:
+            if call.shards.is_outdated:  # all peers must take part in the all-gather, but any weights will do
+                call.shards.old_weights = {each: each.data for each in call.shards.parameters}
             for result in [each() for each in call.large_results]:
                 if result is not None:
                     result.materialize()
             call.shards.old_weights = {}
         calls = [
-            call for call in _alive(self._new) if call.shards.has_snapshot and any(map(_is_unread, call.large_results))
+            call
+            for call in _alive(self._new)
+            if call.shards.has_snapshot and not call.shards.is_outdated and any(map(_is_unread, call.large_results))
         ]
         wanted = set(changing) if calls else set()
         copies: dict[Tensor, Tensor] = {}

@@ -181,7 +181,7 @@ class Sandbox:
                     if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
-                self._check_attributes(given)
+                self._check_attributes(given, tracer)
                 tree = flatten_tree(self._attributes.take_output(result), objects=True)
                 fills_input_dict = returns_input_dict(arguments, result)
                 results = tensors_of(tree)
@@ -234,8 +234,8 @@ class Sandbox:
             values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, duplicate_outputs(results)
         )
 
-    def _check_attributes(self, given: FlatTree) -> None:
-        """Raise `NotShardable` if the assigned attributes are too large to send in each step, or if the script may read their `.grad`."""
+    def _check_attributes(self, given: FlatTree, tracer: OperatorTracer) -> None:
+        """Raise `NotShardable` if the assigned attributes are too large to send in each step, or if a copy would behave differently."""
         num_bytes = 0
         arguments = set(map(id, given.leaves))
         for path, value in self._attributes.values().items():
@@ -245,6 +245,8 @@ class Sandbox:
                     raise NotShardable(side_effect(f"keeps large tensors in attributes such as `{path}`"))
                 if each.requires_grad and (each.is_leaf or each.retains_grad or id(each) in arguments):
                     raise NotShardable(side_effect(f"keeps a tensor with its own `.grad` in `{path}`"))
+                if not (tracer.owns_memory(each) or id(each) in arguments):
+                    raise NotShardable(side_effect(f"keeps a view of an existing tensor in `{path}`"))
 
 
 def _has_gradient(leaf: Any) -> bool:

@@ -1,0 +1,147 @@
+"""Proves that the script can't read the large outputs of a forward pass after an optimizer step, although it still holds them.
+
+The source code shows that the variables of `logits = model(x)` are assigned again before their next use. Reference counts show that
+nothing else leads to the outputs. In any doubt, the outputs count as readable.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import sys
+import weakref
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import islice
+from types import CodeType
+from typing import Any, Final
+
+from grapevine.script.recovery.syntax import nodes_of
+from grapevine.script.shared_calls.calls.lazy_result import LazyResult
+from grapevine.script.user_code import origin_of
+
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+_RUN_LATER: Final = (*_FUNCTIONS, ast.GeneratorExp)
+#: With these, code can read a variable without naming it.
+_REFLECTION: Final = frozenset(
+    {"globals", "locals", "eval", "exec", "breakpoint", "f_locals", "f_globals", "set_trace"}
+)
+#: The reference count of an object in one variable, including the argument of `sys.getrefcount`.
+_ONE_VARIABLE: Final = 2
+
+
+class OutputVariables:
+    """The variables to which the script is about to assign the result of the current forward pass. It keeps no output alive."""
+
+    def __init__(self, result: Any) -> None:
+        frame: Any = inspect.currentframe()
+        while origin_of(frame.f_code.co_filename) == "grapevine" and frame.f_back:
+            frame = frame.f_back
+        self._frame = id(frame), frame.f_code
+        self._names: list[str] = []
+        self._counts: list[tuple[weakref.ref[Any], int]] = []
+        target = _target(frame.f_code.co_filename, frame.f_code, frame.f_lasti)
+        self._line = target.lineno if target else 0
+        pairs = [(target, result)]
+        if isinstance(target, ast.Tuple) and type(result) is tuple and len(target.elts) == len(result):
+            pairs = [*zip(target.elts, result, strict=True)]
+        for variable, value in pairs:
+            if isinstance(variable, ast.Name) and type(value).__weakrefoffset__ and (lazy := _lazy_outputs(value)):
+                self._names.append(variable.id)
+                self._counts += [
+                    (weakref.ref(value), _ONE_VARIABLE),
+                    *[(each, sys.getrefcount(each())) for each in lazy],
+                ]
+
+    def are_dead(self, outputs: Sequence[weakref.ref[Any]]) -> bool:
+        """Return whether the script can't read these outputs after the statement that it is running."""
+        known = {id(each()) for each, _ in self._counts}
+        if any(id(each()) not in known for each in outputs):
+            return False
+        if any(each() is None or sys.getrefcount(each()) > count for each, count in self._counts):
+            return False
+        frame = inspect.currentframe()
+        while frame is not None and (id(frame), frame.f_code) != self._frame:
+            frame = frame.f_back
+        return frame is not None and all(
+            _is_dead(frame.f_code.co_filename, name, self._line, frame.f_lineno) for name in self._names
+        )
+
+
+def _lazy_outputs(value: Any) -> list[weakref.ref[Any]]:
+    """Return the value or its fields if they are lazy. A deeper output could be read through a container that the script kept."""
+    fields = [value] if type(value) is LazyResult else getattr(value, "__dict__", {}).values()
+    return [weakref.ref(each) for each in fields if type(each) is LazyResult]
+
+
+@lru_cache(256)
+def _target(path: str, code: CodeType, offset: int) -> ast.expr | None:
+    """Return the target to which the result of the call at this bytecode offset is assigned directly."""
+    _, line, _, column = next(islice(code.co_positions(), offset // 2, None))
+    for node in nodes_of(path) if origin_of(path) == "user" else ():
+        match node:
+            case ast.Assign([target], ast.Call() as call) if (call.end_lineno, call.end_col_offset) == (line, column):
+                return target
+    return None
+
+
+@lru_cache(256)
+def _is_dead(path: str, name: str, assigned: int, current: int) -> bool:
+    """Return whether a variable keeps its value from the line `assigned` to the line `current`, and that value is never read afterwards."""
+    nodes = nodes_of(path)
+    if not nodes or assigned >= current or any(map(_is_reflection, nodes)):
+        return False
+    scope = [nodes[0], *(each for each in nodes if isinstance(each, _FUNCTIONS) and _has_line(each, assigned))][-1]
+    uses: set[ast.AST] = set()
+    harmless: set[ast.AST] = set()
+    num_stores = 0
+    for node in ast.walk(scope):
+        if isinstance(node, ast.Global | ast.Nonlocal) and name in node.names:
+            return False
+        if isinstance(node, ast.AugAssign) and getattr(node.target, "id", "") == name:
+            uses.add(node)
+        elif isinstance(node, ast.Name) and node.id == name:
+            if isinstance(node.ctx, ast.Load):
+                uses.add(node)
+            elif assigned <= node.lineno <= current:
+                num_stores += 1
+        elif isinstance(node, _FUNCTIONS) and node is not scope and any(each.arg == name for each in node.args.args):
+            harmless.update(set(ast.walk(node)) - set(ast.walk(node.args)))
+        for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
+            if isinstance(block, list):
+                harmless.update(_after_assignment(block, name, current))
+    return num_stores == 1 and uses <= harmless
+
+
+def _is_reflection(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(ast.Name("vars"), []) | ast.Attribute(ast.Name("sys"), "modules"):
+            return True
+        case ast.Attribute(_, "eval"):  # `model.eval()`
+            return False
+        case ast.Name(name) | ast.Attribute(_, name):
+            return name in _REFLECTION
+    return False
+
+
+def _after_assignment(block: Sequence[ast.stmt], name: str, line: int) -> Iterator[ast.AST]:
+    """Yield the nodes of a block that always run after an assignment to a variable, without this line in between."""
+    is_assigned = False
+    for statement in block:
+        if _has_line(statement, line):
+            is_assigned = False
+        elif not is_assigned:
+            is_assigned = _assigns(statement, name)
+        elif not any(isinstance(each, _RUN_LATER) for each in ast.walk(statement)):
+            yield from ast.walk(statement)
+
+
+def _assigns(statement: ast.stmt, name: str) -> bool:
+    if isinstance(statement, ast.With):
+        return any(_assigns(each, name) for each in statement.body)
+    targets = statement.targets if isinstance(statement, ast.Assign) else []
+    return any(getattr(each, "id", "") == name for target in targets for each in getattr(target, "elts", [target]))
+
+
+def _has_line(node: ast.stmt | ast.expr, line: int) -> bool:
+    return node.lineno <= line <= (node.end_lineno or node.lineno)

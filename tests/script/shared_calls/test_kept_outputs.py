@@ -1,0 +1,136 @@
+"""Outputs that the script keeps: in attributes of its model, or in variables that outlive the optimizer step."""
+
+from __future__ import annotations
+
+import runpy
+import weakref
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.shared_calls.profile.sharding_spec import side_effect
+from tests.script.shared_calls.imagined import imagined
+
+
+class Keeping(nn.Module):
+    loss: Any = None
+
+    def __init__(self, habit: str) -> None:
+        super().__init__()
+        self.layer, self.habit = nn.Linear(4, 9000 if habit == "large" else 3), habit
+
+    def forward(self, x: Tensor) -> Tensor:
+        z: Tensor = self.layer(x)
+        is_late = bool(x[0, 0] > 3)
+        reads = self.habit == "reads" or (self.habit == "reads later" and is_late)
+        if reads and hasattr(self, "parts"):
+            z = z + self.parts["z"].detach().mean()
+        if not (self.habit == "stops" and is_late):
+            self.parts: dict[str, Tensor] = {"z": self.layer.bias.detach() if self.habit == "aliases" else z}
+        if self.habit == "retains":
+            z.retain_grad()
+        self.loss = z.std() if self.habit == "mixes" else z.square().mean()
+        return z.tanh()[:, :2] + self.loss.new_ones(())
+
+
+@pytest.mark.parametrize(
+    ("habit", "action"),
+    [
+        ("overwrites", ""),
+        ("large", ""),
+        ("stops", ""),
+        ("reads", "reads and changes `Keeping.parts`"),
+        ("reads later", "reads and changes `Keeping.parts`"),
+        ("retains", "keeps a tensor with its own `.grad` in `0.parts`"),
+        ("mixes", "changes `Keeping.loss`"),
+        ("aliases", "keeps a view of an existing tensor in `0.parts`"),
+    ],
+)
+def test_an_attribute_is_an_output_if_it_is_only_overwritten(habit: str, action: str) -> None:
+    def train() -> list[Tensor]:
+        torch.manual_seed(0)
+        model = nn.Sequential(inner := Keeping(habit))
+        optimizer, seen, losses = torch.optim.SGD(model.parameters(), 0.01), [], []
+        for step in range(7):
+            optimizer.zero_grad()
+            (model(torch.rand(12, 4) + step).mean() + inner.loss).backward()
+            optimizer.step()
+            seen += [inner.loss.detach(), inner.parts["z"].detach()]
+            losses.append(weakref.ref(inner.loss))
+        assert action or losses[1]() is None
+        return [*seen, *model.parameters()]
+
+    expected = train()
+    with imagined() as cluster:
+        found = train()
+    torch.testing.assert_close(found, expected)
+    assert cluster.obstacles[0] == (action and side_effect(action))
+    assert action or cluster.num_divided >= 6
+    assert Keeping.loss is None
+    assert not hasattr(Keeping, "parts")
+
+
+LOOP = """
+import dataclasses, torch
+
+Output = dataclasses.make_dataclass("Output", ["z", "loss"])
+
+class Model(torch.nn.Linear):
+    def forward(self, x, wrap=""):
+        z = super().forward(x)
+        return (z, z.mean()) if wrap == "tuple" else Output(z=z, loss=z.mean()) if wrap else z
+
+def train(seen):
+    torch.manual_seed(0)
+    model = Model(4, 9000)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    for step in range(4):
+        x = torch.randn(12, 4)
+        {}
+        loss.backward()
+        optimizer.step()
+        {}
+    for _ in range(2):
+        model(x).mean(1).sum().backward()
+        optimizer.step()
+    return model.weight, seen
+"""
+PLAIN = "out = model(x); loss = out.mean(1).sum()"
+
+
+@pytest.mark.parametrize(
+    ("forward", "after", "copies"),
+    [
+        (PLAIN, "seen.append(loss.item())", False),
+        ("out, loss = model(x, 'tuple')", "seen.append(loss.item())", False),
+        ("out = model(x, 'object'); loss = out.loss", "pass", False),
+        (PLAIN, "if step == 2: seen.append(out + 0)", True),
+        (PLAIN, "seen.append(eval('out + 0'))", True),
+        (f"step == 2 and seen.append(out + 0); {PLAIN}", "pass", True),
+        (f"{PLAIN}; other = out", "seen.append(other + 0)", True),
+        (f"{PLAIN}; other = out.detach()", "seen.append(other + 0)", True),
+        (f"{PLAIN}; other = lambda: out", "seen.append(other() + 0)", True),
+        (f"{PLAIN}; other = out; del out", "seen.append(other + 0)", True),
+        ("out = model(x, 'object'); loss = out.loss; other = out.z", "seen.append(other + 0)", True),
+        ("out = model(x, 'object'); loss = out.loss; other = out", "seen.append(other.z + 0)", True),
+    ],
+)
+def test_the_weights_are_copied_only_if_a_large_output_may_be_read_after_the_step(
+    forward: str, after: str, copies: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "loop.py").write_text(LOOP.format(forward, after))
+    train = runpy.run_path(str(tmp_path / "loop.py"))["train"]
+    expected, cloned = train([]), set()
+
+    def clone(tensor: Tensor, **options: Any) -> Tensor:
+        cloned.add(tensor.data_ptr())
+        return torch.clone(tensor, **options)
+
+    monkeypatch.setattr(Tensor, "clone", clone)
+    with imagined():
+        found = train([])
+    torch.testing.assert_close(found, expected)
+    assert (found[0].data_ptr() in cloned) == copies
