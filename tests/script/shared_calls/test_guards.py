@@ -46,12 +46,18 @@ CHANGES: list[Callable[[Any, Any], object]] = [
     lambda a, b: a.options.table["a"].data.add_(1),
     lambda a, b: a.options.table.update(b=a.count),
     lambda a, b: a.register_forward_hook(print),
+    lambda a, b: a._forward_hooks.clear(),
+    lambda a, b: a.linear.to(torch.float64 if a.linear.weight.dtype == torch.float32 else torch.float32),
+    lambda a, b: a.register_buffer("mask", torch.ones(2)),
+    lambda a, b: setattr(a.norm, "note", None),
+    lambda a, b: setattr(a.norm, "note", [a.count, object()]),
+    lambda a, b: (getattr(a.norm, "note", None) or []).append(1),
 ]
 
 
 def full_state(value: Any) -> object:
     if isinstance(value, Tensor):
-        return id(value), value.tolist()
+        return id(value), value.dtype, value.tolist()
     if isinstance(value, nn.Module | SimpleNamespace):
         return id(value), full_state(vars(value))
     if isinstance(value, dict):
@@ -62,10 +68,14 @@ def full_state(value: Any) -> object:
 @pytest.mark.parametrize("seed", range(8))
 def test_the_guards_agree_with_a_full_analysis_after_random_changes(seed: int) -> None:
     generator, model = random.Random(seed), nn.Sequential(Block(), Block())
-    for _ in range(50):
+    for _ in range(80):
+        generator.choice([*model.modules()]).requires_grad_(generator.random() < 0.5)
         inventory = ModuleInventory(model)
         assert inventory.layers == [*model.modules()]
         assert [*map(id, inventory.parameters)] == [*map(id, model.parameters())]
+        assert [*map(id, inventory.trained)] == [id(each) for each in model.parameters() if each.requires_grad]
+        norms = [each for each in model.modules() if type(each) is nn.BatchNorm1d and each.training]
+        assert [*map(id, running_statistics(inventory.layers))] == [id(b) for each in norms for b in each.buffers()]
         assert has_hooks(inventory.layers, ()) == any(each._forward_hooks for each in model.modules())
         before, watch = full_state(model), StateWatcher(inventory.layers)
         generator.choice(CHANGES)(*generator.choices([each for each in model.modules() if type(each) is Block], k=2))

@@ -27,7 +27,8 @@ class ContainerSnapshot:
         others: The lists, sets and deques.
 
     Attributes:
-        values: The values of all dicts at the time of the snapshot.
+        keys: The keys of all dicts at the time of the snapshot.
+        values: Their values.
     """
 
     def __init__(self, dicts: Sequence[dict[Any, Any]], others: Sequence[Any]) -> None:
@@ -37,23 +38,20 @@ class ContainerSnapshot:
         self._length: Any = len if set(map(type, dicts)) <= {dict, OrderedDict} else dict.__len__
         self._sizes = self._current_sizes()
         filled = [*compress(dicts, self._sizes)]
-        self._keys = [*chain.from_iterable(map(dict.keys, filled))]
+        self.keys = tuple(chain(*map(dict.keys, filled)))
         self._views = [*map(dict.values, filled)]
-        self.values = [*self._current_values()]
-        self._items = [*chain.from_iterable(others)]
+        self.values = [*chain(*self._views)]
+        self._items = [*chain(*others)]
 
     def _current_sizes(self) -> list[int]:
         return [*map(self._length, self._dicts), *map(len, self._others)]
 
-    def _current_values(self) -> Iterator[Any]:
-        return chain.from_iterable(self._views)
-
     def changes(self) -> Iterator[tuple[Any, Any]]:
         """Yield each container that has changed, with its earlier content."""
-        current = chain(self._current_values(), *self._others)
-        if self._current_sizes() == self._sizes and all(map(is_, current, chain(self.values, self._items))):
+        current = chain(*self._views, *self._others)
+        if self._current_sizes() == self._sizes and all(map(is_, current, self.values + self._items)):
             return
-        keys = iter(self._keys)
+        keys = iter(self.keys)
         items = chain(self.values, self._items)
         for container, size in zip(chain(self._dicts, self._others), self._sizes, strict=True):
             old = [*islice(items, size)]

@@ -2,26 +2,29 @@
 
 That is the attributes of the modules, the containers and objects in them, and the global and closure variables that the script's own
 modules refer to. The search handles all values of one depth and kind together, so its number of function calls does not grow with the
-model. Only facts about classes and code are cached: a cache of values would keep the script's tensors alive.
+model. Which value is of which kind is analyzed once for each sequence of names or types. The values themselves are not cached, because
+that would keep the script's tensors alive.
 """
 
 from __future__ import annotations
 
 import random
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from contextvars import copy_context
 from functools import cache, lru_cache, partial
-from itertools import chain, compress, repeat
-from operator import attrgetter, methodcaller
+from itertools import chain, compress, filterfalse, repeat
+from operator import attrgetter, is_, methodcaller
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, TypeAlias
 
 import numpy
 from torch import Tensor, nn
 
+from grapevine.script.shared_calls.checks.containers import ContainerSnapshot
 from grapevine.script.shared_calls.checks.contents import KINDS
+from grapevine.script.shared_calls.tensors.inventory import values_in
 from grapevine.script.shared_calls.tensors.trees import PLAIN
 from grapevine.script.user_code import is_user_code
 from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
@@ -30,22 +33,22 @@ from grapevine.system.torch_internals import hooks_of, own_buffers, own_children
 MAX_DEPTH: Final = 3
 MAX_ITEMS: Final = 2000
 MAX_CLASSES: Final = 1024
+MAX_LAYOUTS: Final = 64
 #: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
 SCRATCH: Final = "bitsandbytes."
 MISSING: Final = object()
 _CONTAINERS: Final = (dict, list, set, deque)
-#: The attributes in which each module keeps its parameters, children and hooks.
-_TABLES: Final = frozenset(name for name, value in vars(nn.Module()).items() if isinstance(value, _CONTAINERS))
 
 #: A namespace or a closure cell, a name, and the value.
 Variable: TypeAlias = tuple[Any, str, Any]
+_Method: TypeAlias = Callable[["ReachableState", list[Any], int], None]
 
 
 class ReachableState:
     """The mutable objects that the forward pass of some modules can reach. `StateWatcher` describes the arguments.
 
     Attributes:
-        tables: The dicts with the attributes, parameters, buffers, children and hooks of the modules.
+        tables: Snapshots of the modules' attributes, of their parameters, buffers and children, and of their hooks.
         settings: The values of the modules' attributes, parameters, buffers and children.
         dicts: All other dicts, including the attributes of objects.
         collections: The lists, sets and deques.
@@ -63,12 +66,15 @@ class ReachableState:
         objects: Sequence[object],
         ignored: Collection[str],
     ) -> None:
-        spaces = [*map(vars, layers)]
-        tables = [*map(own_parameters, layers), *map(own_buffers, layers), *map(own_children, layers)]
-        self.tables: list[Any] = spaces + _instances(tables, dict)  # the containers of TorchScript are no dicts
-        self.tables += chain.from_iterable(map(hooks_of, layers))
-        self.settings = [space[name] for space in spaces for name in space if name not in _TABLES]
-        self.settings += chain(*map(methodcaller("values"), filter(None, tables)))
+        spaces = ContainerSnapshot([*map(vars, layers)], ())
+        self.settings, members, hooks = [[*compress(spaces.values, mask)] for mask in _masks_by_role(spaces.keys)]
+        if len(members) != 3 * len(layers) or not set(map(type, members)) <= {dict, OrderedDict}:
+            # TorchScript has its own containers, which can't be restored.
+            members = [*map(own_parameters, layers), *map(own_buffers, layers), *map(own_children, layers)]
+            self.settings += values_in(members)
+            members = _instances(members, dict)
+        self.tables = spaces, ContainerSnapshot(members, ()), ContainerSnapshot(hooks, ())
+        self.settings += self.tables[1].values
         self.dicts: list[Any] = []
         self.collections: list[Any] = []
         self.lengths: list[tuple[Any, int]] = []
@@ -90,12 +96,12 @@ class ReachableState:
     def _visit(self, depth: int) -> None:
         """Pass the new values of one depth to the methods for their kinds."""
         values, self._pending[depth] = self._pending[depth], []
-        methods = {cls: _method_for(cls) for cls in dict.fromkeys(map(type, values))}
-        values = [each for each in values if methods[type(each)]]
-        new = {key: each for key, each in zip(map(id, values), values, strict=True) if key not in self._seen}
-        self._seen.update(new)
-        for method in dict.fromkeys(filter(None, methods.values())):
-            method(self, [each for each in new.values() if methods[type(each)] is method], depth)
+        for method, mask in _masks_by_method(tuple(map(type, values))):
+            chosen = [*compress(values, mask)]
+            new = dict(zip(map(id, chosen), chosen, strict=True))
+            chosen = [*map(new.__getitem__, filterfalse(self._seen.__contains__, new))]
+            self._seen.update(new)
+            method(self, chosen, depth)
 
     def _add_held(self, values: list[Any], depth: int) -> None:
         self.held += values
@@ -167,12 +173,30 @@ def _instances(values: Sequence[Any], classes: type | tuple[type, ...]) -> list[
     return [*compress(values, map(isinstance, values, repeat(classes)))]
 
 
+@lru_cache(MAX_LAYOUTS)
+def _masks_by_role(names: tuple[str, ...]) -> tuple[list[bool], list[bool], list[bool]]:
+    """Return which attributes of modules are settings, which hold parameters, buffers or children, and which hold hooks."""
+    empty = nn.Module()
+    tables = {id(value): name for name, value in vars(empty).items() if isinstance(value, _CONTAINERS)}
+    members = {tables[id(get(empty))] for get in (own_parameters, own_buffers, own_children)}
+    hooks = {tables[id(each)] for each in hooks_of(empty)}
+    settings = set(names).difference(tables.values())
+    return [each in settings for each in names], [each in members for each in names], [each in hooks for each in names]
+
+
+@lru_cache(MAX_LAYOUTS)
+def _masks_by_method(classes: tuple[Any, ...]) -> list[tuple[_Method, list[bool]]]:
+    """Return the methods that search values of these classes, each with a mask that selects its values."""
+    methods = [*map(_method_for, classes)]
+    return [(each, [*map(is_, methods, repeat(each))]) for each in dict.fromkeys(methods) if each is not None]
+
+
 @lru_cache(MAX_CLASSES)
-def _method_for(cls: Any) -> Callable[[ReachableState, list[Any], int], None] | None:
+def _method_for(cls: Any) -> _Method | None:
     """Return the method that searches the instances of a class, or None if they are not searched."""
     if issubclass(cls, (*PLAIN, nn.Module, ModuleType)) or str(cls.__module__).startswith(SCRATCH):
         return None
-    methods: dict[Any, Callable[[ReachableState, list[Any], int], None]] = {
+    methods: dict[Any, _Method] = {
         KINDS: ReachableState._add_held,
         FunctionType: ReachableState._add_functions,
         partial: ReachableState._add_partials,

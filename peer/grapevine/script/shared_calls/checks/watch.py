@@ -58,8 +58,8 @@ class StateWatcher:
         self._layers = layers
         self._state = state = ReachableState(layers, changing, objects, ignored)
         self.contents = ContentSnapshot(state.held)
-        self._tables = ContainerSnapshot(state.tables, ())
         self._containers = ContainerSnapshot(state.dicts, state.collections)
+        self._snapshots = *state.tables, self._containers
 
     @property
     def _script_layers(self) -> list[nn.Module]:
@@ -97,7 +97,7 @@ class StateWatcher:
         """Return the attributes of the script's own modules that have a new value, unless the script can read them through `__dict__`."""
         if not self._state.names.isdisjoint(("__dict__", "vars")):
             return []
-        before = {id(table): old for table, old in self._tables.changes()}
+        before = {id(table): old for table, old in self._state.tables[0].changes()}
         return [
             (layer, name)
             for layer in self._script_layers
@@ -118,7 +118,7 @@ class StateWatcher:
                 new = read(place, name)
                 if not (is_same(old, new) or (isinstance(old, counter_types) and isinstance(new, counter_types))):
                     return f"`{name}`"
-        for container, old in chain(self._tables.changes(), self._containers.changes()):
+        for container, old in chain(*map(ContainerSnapshot.changes, self._snapshots)):
             if not (may_renew and is_renewed(container, old)):
                 for owner, table in self._named_tables():
                     if table is container and (keys := _changed_keys(table, old)):
@@ -172,8 +172,8 @@ class StateWatcher:
         Args:
             only_modules: Restore only attributes and containers, but not variables, tensor values or generators.
         """
-        self._tables.restore()
-        self._containers.restore()
+        for snapshot in self._snapshots:
+            snapshot.restore()
         if only_modules:
             return True
         for container, length in self._state.lengths:
