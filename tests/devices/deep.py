@@ -76,7 +76,7 @@ class GlooOnDevice:
 def observe(stalls: list[bool]) -> None:
     finish = GradientBuckets.finish
 
-    def counted(buckets: GradientBuckets, gradients: dict[Tensor, Tensor]) -> bool:
+    def counted(buckets: GradientBuckets, gradients: dict[int, Tensor]) -> bool:
         role, is_early = buckets._role, buckets._num_flattened > 0
         if stalls and buckets._patience < 7 and stalls.pop():
             time.sleep(8)

@@ -7,6 +7,8 @@ proto/grapevine/v1/shared_calls.proto. A `LocalMessage` never leaves its host an
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import chain
+from struct import Struct
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.allreduce.decision import AllReducePlan
@@ -614,6 +616,7 @@ Message: TypeAlias = PeerMessage | LocalMessage
 _HEADERS: Final = ProtobufEncoding[PeerMessage]("grapevine.v1.shared_calls.Envelope", PeerMessage, payload="data")
 _LOCAL_HEADERS: Final = Encoding[LocalMessage](LocalMessage)
 _LOCAL_PREFIX: Final = b"JSON"
+_LENGTH: Final = Struct("<I")
 
 
 def encode(message: Message) -> bytes:
@@ -645,21 +648,22 @@ def decode(data: bytes) -> Message:
 
 
 def _has_valid_shards(shard_sizes: ShardSizes, sources: Mapping[int, int]) -> bool:
-    return shard_sizes.keys() == sources.keys() and all(rows > 0 for rows in shard_sizes.values())
+    return shard_sizes.keys() == sources.keys() and min(shard_sizes.values(), default=1) > 0
 
 
 def join(parts: Iterable[bytes]) -> bytes:
     """Pack byte strings into one, each prefixed with its length."""
-    return b"".join(each for part in parts for each in (len(part).to_bytes(4, "little"), part))
+    parts = [*parts]
+    return b"".join(chain(*zip(map(_LENGTH.pack, map(len, parts)), parts, strict=True)))
 
 
 def split(data: bytes) -> list[bytes]:
     """Unpack the result of `join`. Raises ValueError if it is truncated."""
     parts = []
-    start = 0
-    while start < len(data):
+    start, size = 0, len(data)
+    while start < size:
         end = start + 4 + int.from_bytes(data[start : start + 4], "little")
-        if end > len(data):
+        if end > size:
             raise ValueError("invalid message")
         parts.append(data[start + 4 : end])
         start = end

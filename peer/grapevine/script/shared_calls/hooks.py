@@ -303,6 +303,7 @@ class TorchHooks:
             self._rng_history,
             signature,
             module,
+            first_parameter.device,
             given,
             arguments,
             is_training=is_training,

@@ -87,6 +87,7 @@ class ModuleCall(ShardableCall):
         rng_history: The random seeds of recent forward passes.
         signature: The call signature.
         module: The module that the script calls.
+        device: The device of its first parameter.
         given: The script's `(args, kwargs)`.
         arguments: The flattened arguments, or None if they contain anything but tensors and plain values.
         is_training: Whether the pass records an autograd graph.
@@ -103,6 +104,7 @@ class ModuleCall(ShardableCall):
         rng_history: RngHistory,
         signature: CallSignature,
         module: nn.Module,
+        device: torch.device,
         given: Any,
         arguments: FlatTree | None,
         *,
@@ -117,7 +119,7 @@ class ModuleCall(ShardableCall):
         self._arguments = arguments
         self._unread = unread
         self._rng_history = rng_history
-        self._device = next(module.parameters()).device
+        self._device = device
         self._is_checked = self.is_far_behind = False
         self._shards: ShardRunner | None = None
         self._sample_weights = torch.zeros(0)  # the weight of each sample in outputs that are means

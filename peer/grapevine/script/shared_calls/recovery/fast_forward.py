@@ -13,6 +13,7 @@ import json
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from operator import call
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
@@ -70,10 +71,10 @@ class WeakRegistry(Generic[T]):
 
     def all(self) -> list[T | None]:
         """Return all registered objects, with None in place of each deleted one."""
-        return [each() for each in self._all]
+        return [*map(call, self._all)]
 
     def alive(self) -> list[T]:
-        return [each for each in self.all() if each is not None]
+        return [each for each in map(call, self._all) if each is not None]
 
 
 class FastForward:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import chain
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
 from grapevine.script.devices.transfers import start_fetch
+from grapevine.script.patching import unpatched
 from grapevine.system.torch_internals import as_plain_tensors
 
 #: An input is summarized by this many sums. It is a prime, so that reordering the samples changes the sums.
@@ -23,6 +25,8 @@ MAX_TENSORS: Final = 12
 NUM_ELEMENTS: Final = 3
 #: The tolerance for half-precision inputs.
 HALF_TOLERANCE: Final = 3e-2
+
+_to_list: Final = unpatched(Tensor, "tolist")
 
 
 def number_of(*values: object) -> int:
@@ -49,7 +53,7 @@ def start_fingerprint(
 
 
 def _from_values(settings: tuple[float, ...], num_weights: int, tolerance: float, tensors: list[Tensor]) -> Fingerprint:
-    values = [each.tolist() for each in tensors]
+    values = [_to_list(each) if type(each) is Tensor else each.tolist() for each in tensors]
     weights, sums = values[:num_weights], values[num_weights:]
     return Fingerprint(
         settings,
@@ -94,7 +98,8 @@ def _sample_layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[tuple[i
 def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Return `NUM_SUMS` strided sums, the leftover elements, and the norm, which gives the scale for the sums' rounding errors."""
     flat = tensor.reshape(-1).float()
-    rows, rest = flat.split_with_sizes([len(flat) - len(flat) % NUM_SUMS, len(flat) % NUM_SUMS])
+    (size,) = flat.shape
+    rows, rest = flat.split_with_sizes([size - size % NUM_SUMS, size % NUM_SUMS])
     return rows.view(-1, NUM_SUMS).sum(0), rest, torch.linalg.vector_norm(flat)
 
 
@@ -105,11 +110,13 @@ def _folded(sums: Sequence[float], rest: Sequence[float], norm: Any) -> tuple[fl
 
 def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:
     """Return each numeric hyperparameter of an optimizer, summed over its parameter groups and ordered by name."""
-    sums: dict[str, float] = {}
+    sums = defaultdict[str, float](float)
     for group in groups:
         for name, value in group.items():
-            elements = value if isinstance(value, tuple | list) and name != "params" else (value,)
-            for each in elements:
-                if isinstance(each, int | float):
-                    sums[name] = sums.get(name, 0.0) + each
-    return tuple(sums[name] for name in sorted(sums))
+            if isinstance(value, int | float):
+                sums[name] += value
+            elif name != "params" and isinstance(value, tuple | list):
+                for each in value:
+                    if isinstance(each, int | float):
+                        sums[name] += each
+    return tuple([sums[name] for name in sorted(sums)])

@@ -77,7 +77,7 @@ def select_eager_outputs(sizes: Sequence[int], in_objects: Collection[int], *, i
     """
     limit = TRAINING_BYTES if is_training else EVALUATION_BYTES
     left = CALL_BYTES
-    are_objects_small = sum(sizes[number] for number in in_objects) <= OBJECT_BYTES
+    are_objects_small = not in_objects or sum(sizes[number] for number in in_objects) <= OBJECT_BYTES
     chosen = []
     for number, size in enumerate(sizes):
         is_tiny = size <= 8 * FEW
@@ -90,10 +90,9 @@ def select_eager_outputs(sizes: Sequence[int], in_objects: Collection[int], *, i
 
 def on_host(results: Sequence[PackedResult]) -> list[PackedResult]:
     """Return the results with their values on the CPU."""
-    values = [each.value for each in results if each.value is not None]
-    if all(each.is_cpu for each in values):
+    if not [each for each in results if each.value is not None and not each.value.is_cpu]:
         return list(results)
-    fetched = iter(fetch(values))
+    fetched = iter(fetch([each.value for each in results if each.value is not None]))
     return [each if each.value is None else each._replace(value=next(fetched)) for each in results]
 
 
@@ -102,16 +101,20 @@ def pack(results: Sequence[PackedResult], extra: Any = None) -> bytes:
 
     There are three sections: a JSON header, the small tensors and the large tensors. A full log drops the last one.
     """
-    rows: list[Any] = []
     small: list[bytes] = []
     large: list[bytes] = []
     for each in on_host(results):
-        dtype = str(each.dtype).removeprefix("torch.")
-        rows.append([dtype, each.shape, each.requires_grad, each.dim, each.weight, each.is_eager])
         if each.value is not None:
             section = large if each.value.numel() > FEW else small
             section.append(bytes_of(each.value).numpy().tobytes())
-    return join([json.dumps([rows, extra]).encode(), b"".join(small), b"".join(large)])
+    rows = ", ".join([_header_row(*each[:-1]) for each in results])
+    header = f"[[{rows}], {'null' if extra is None else json.dumps(extra)}]"
+    return join([header.encode(), b"".join(small), b"".join(large)])
+
+
+@lru_cache(maxsize=256, typed=True)
+def _header_row(dtype: torch.dtype, *fields: object) -> str:
+    return json.dumps([str(dtype).removeprefix("torch."), *fields])
 
 
 def unpack(data: bytes) -> tuple[list[PackedResult], Any]:

@@ -71,7 +71,7 @@ def flatten_tree(value: Any, *, objects: bool = False) -> FlatTree:
             raise OpaqueValue
         children, keys, make, is_object = _children(node, objects)
         shape.append((type(node).__name__, len(leaves), keys))
-        if isinstance(node, list | tuple) and depth > 1 and not any(isinstance(child, Tensor) for child in children):
+        if depth > 1 and isinstance(node, list | tuple) and not any(isinstance(child, Tensor) for child in children):
             lengths.add(len(children))
         builders = [visit(child, depth + 1, is_inside or is_object) for child in children]  # noqa: F821
         return lambda rest: make([builder(rest) for builder in builders])
@@ -80,8 +80,11 @@ def flatten_tree(value: Any, *, objects: bool = False) -> FlatTree:
         builder = visit(value, 0, False)
     finally:
         del visit  # it refers to itself, which would keep the leaves alive until a garbage collection
-    candidates = ((place, Metadata.of(leaf)) for place, leaf in enumerate(leaves) if isinstance(leaf, Tensor))
-    metadata = {place: found for place, found in candidates if found is not None}
+    metadata = {
+        place: found
+        for place, leaf in enumerate(leaves)
+        if isinstance(leaf, Tensor) and (found := Metadata.of(leaf)) is not None
+    }
     return FlatTree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder, metadata)
 
 
