@@ -24,10 +24,11 @@ import torch
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
+from grapevine.protocols.shared_calls.actions import ReplyToScript, StateSaved
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.leader import LeaderOptions
 from grapevine.protocols.shared_calls.log import ReplicatedLog
-from grapevine.protocols.shared_calls.member import Member, ReplyToScript, StateSaved
+from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import (
     LogEntry,
     Position,

@@ -164,6 +164,11 @@ class ShardBalancer(Generic[T]):
         self._earlier: deque[T] = deque(maxlen=MAX_SPLITS)
         self._lost = 0.0  # the time lost since the split was last within the tolerance, in steps
 
+    @property
+    def is_losing_time(self) -> bool:
+        """Whether the last choice kept a split that is outside the tolerance."""
+        return self._lost > 0
+
     def choose(self, current: T, best: T, excess: Callable[[T], float]) -> T:
         """Return the split for the next step: the current one, an earlier one, or the best one.
 

@@ -24,16 +24,19 @@ from torch import Tensor
 
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.daemon.shared_calls.log_store import LogStore
+from grapevine.protocols.shared_calls.actions import DownloadState, ReplyToScript, StartAllReduce, StateSaved
 from grapevine.protocols.shared_calls.leader import LeaderOptions
 from grapevine.protocols.shared_calls.log import MAX_BYTES, ReplicatedLog
-from grapevine.protocols.shared_calls.member import DownloadState, Member, ReplyToScript, StartAllReduce, StateSaved
+from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import (
     FAILED,
     Message,
+    NewEntry,
     PeerStatus,
     Position,
     Probe,
     ScriptRequest,
+    ShardReport,
     StreamProgress,
     decode,
     encode,
@@ -326,6 +329,10 @@ class Process:
             if self._stream is not None:
                 self._simulation.posted.setdefault((self._stream, self.slot), self._vector.clone())
             return
+        if isinstance(ask, ShardReport):
+            self._simulation.note(f"{self.slot} reports {ask.position}")
+            self.member.report(ask, self._simulation.now)
+            return
         assert isinstance(ask, ScriptRequest)
         if ask.vector:
             self._vector = map_vector(Path(ask.vector), Path(ask.vector).stat().st_size // 4)
@@ -357,6 +364,8 @@ class Process:
                     simulation.at(simulation.now + seconds, partial(self.handle, partial(self._download, donor)))
                 case ReplyToScript():
                     self._reply(action)
+                case NewEntry():
+                    self._write(action)
                 case StateSaved():
                     self._save(action)
         if self._tick_at < 0 or member.next_at < self._tick_at:
@@ -459,6 +468,7 @@ def _short(message: Any) -> str:
         message = decode(message.data)
     names = (
         "position",
+        "start",
         "after",
         "frontier",
         "shard_sizes",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from grapevine.protocols.shared_calls.actions import ReplyToScript
 from grapevine.protocols.shared_calls.leader import LeaderOptions
-from grapevine.protocols.shared_calls.member import Member, ReplyToScript
+from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import START, LogEntry, PeerStatus, Position, ScriptRequest
 from grapevine.protocols.shared_calls.replica import LogReplica
 

@@ -116,7 +116,7 @@ def test_sharding_ends_if_whole_calls_were_only_slow_at_first(monkeypatch: pytes
     monkeypatch.setattr(
         Script, "compute", lambda self, _: compute(self, 1 if self.communicator.profiler.steps > 1 else 9)
     )
-    simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=0.005))
+    simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=0.01))
     simulation.run(200)
     shared = set(simulation.processes[0].script.shared_at)
     assert 4 <= len(shared) <= 36

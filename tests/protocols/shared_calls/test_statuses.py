@@ -10,9 +10,9 @@ from tests.protocols.shared_calls.simulation import control_messages
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machines", [3, 12])
-def test_a_follower_has_few_messages_besides_its_shards_and_results(machines: int) -> None:
-    assert 4 <= control_messages(machines) < 6
+@pytest.mark.parametrize(("machines", "partners"), [(3, 2), (12, 1)], ids=["with a lease", "too many for a lease"])
+def test_a_follower_has_few_messages_besides_its_shards_and_results(machines: int, partners: int) -> None:
+    assert 0 <= control_messages(machines) - 4 * partners < 2
 
 
 @pytest.mark.parametrize("kind", ["kill", "pause"])

@@ -18,8 +18,9 @@ from grapevine.checkpoints.log_files import LogWriter, read_records
 from grapevine.daemon.script_saving import ScriptSaver
 from grapevine.daemon.shared_calls.log_store import ADVICE
 from grapevine.options.request import ClusterRequest
+from grapevine.protocols.shared_calls.actions import StateSaved
 from grapevine.protocols.shared_calls.log import ReplicatedLog
-from grapevine.protocols.shared_calls.member import Member, StateSaved
+from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import Position, SharedValue
 from grapevine.protocols.shared_calls.records import LogRecord, position_of, record_of, take_batch
 from grapevine.protocols.shared_calls.shared_values import JOB_ENDED, add_downtime, add_job

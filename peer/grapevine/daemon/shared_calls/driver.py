@@ -23,20 +23,17 @@ from grapevine.daemon.script_socket import ScriptSocket
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
 from grapevine.daemon.shared_calls.sums import CallReducer
-from grapevine.protocols.shared_calls.member import (
-    Action,
-    DownloadState,
-    Member,
-    ReplyToScript,
-    StartAllReduce,
-    StateSaved,
-)
+from grapevine.protocols.shared_calls.actions import Action, DownloadState, ReplyToScript, StartAllReduce, StateSaved
+from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import (
+    DaemonReply,
     Message,
+    NewEntry,
     Probe,
     ProbeRequest,
     ScriptRequest,
     ScriptTotals,
+    ShardReport,
     StreamProgress,
     decode,
     encode,
@@ -186,9 +183,14 @@ class CallDriver:
         if isinstance(ask, StreamProgress):
             self.sums.fill(ask)
             return
-        assert isinstance(ask, ScriptRequest)
+        assert isinstance(ask, ScriptRequest | ShardReport)
         self.sums.leave_stream()
+        self.sums.forget_before(ask.position)
         self.sums.dtype = torch.bfloat16 if ask.is_bfloat16 else torch.float32
+        if isinstance(ask, ShardReport):
+            self.member.report(ask, self._event_loop.time())
+            self._flush()
+            return
         if ask.vector:
             self.sums.memory = take_bytes(ask.vector)
         if ask.saved:
@@ -197,7 +199,6 @@ class CallDriver:
         if ask.totals is not None:
             before, self.totals = self.totals, ask.totals
             self._on_totals(before, ask.totals)
-        self.sums.forget_before(ask.position)
         if self.checkpoints is not None and ask.until == "end" and not self.member.status.has_ended:
             self.member.request_state()
         self.member.ask(ask, self._event_loop.time())
@@ -262,10 +263,16 @@ class CallDriver:
             case ReplyToScript(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
                 reply = partial(self._write, encode(view._replace(has_vector=True)))
                 self.sums.deliver(sum_at, reply, is_short=len(view.data) <= INLINE_BYTES)
-            case ReplyToScript(view) if len(view.data) > INLINE_BYTES:
-                self._writer.submit(self._write, encode(view))
             case ReplyToScript(view):
-                self._write(encode(view))
+                self._reply(view)
+            case NewEntry():
+                self._reply(action)
+
+    def _reply(self, reply: DaemonReply | NewEntry) -> None:
+        if len(reply.data) > INLINE_BYTES:
+            self._writer.submit(self._write, encode(reply))
+        else:
+            self._write(encode(reply))
 
     def _write(self, data: bytes) -> None:
         if self._script is not None:

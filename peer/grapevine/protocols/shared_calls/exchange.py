@@ -216,15 +216,34 @@ class ShardCollector:
         suspect = self._suspect
         if suspect is not None and suspect not in sources.values() and all(each.is_finite for each in used):
             self.faulty = {suspect}
-        data = b""
-        if not reference.size:
-            results = {peer: split(self.received[peer].data) for peer in sources.values()}
-            data = join(results[worker][self.received[worker].shards.index(shard)] for shard, worker in sources.items())
-        elif 4 * reference.size <= SMALL_BYTES:
-            with np.errstate(all="ignore"):
-                data = np.sum([np.frombuffer(each.data, np.float32) for each in used], axis=0).tobytes()
-        position, name, fingerprint, _, shard_sizes, *_ = reference
-        return LogEntry(position, name, fingerprint, shard_sizes, sources, bool(reference.size), 0.0, gap, data)
+        return merge(reference, self.received, sources, gap)
+
+
+def merge(reference: ShardReport, reports: Mapping[int, ShardReport], sources: dict[int, int], gap: float) -> LogEntry:
+    """Build an entry from the report of each shard's source. The order in which the reports arrived does not affect it."""
+    data = b""
+    if not reference.size:
+        results = {peer: split(reports[peer].data) for peer in sources.values()}
+        data = join(results[worker][reports[worker].shards.index(shard)] for shard, worker in sources.items())
+    elif 4 * reference.size <= SMALL_BYTES:
+        vectors = [np.frombuffer(reports[peer].data, np.float32) for peer in sorted(set(sources.values()))]
+        with np.errstate(all="ignore"):
+            data = sum(vectors[1:], vectors[0]).tobytes()
+    position, name, fingerprint, _, shard_sizes, *_ = reference
+    return LogEntry(position, name, fingerprint, shard_sizes, sources, bool(reference.size), 0.0, gap, data)
+
+
+def is_unanimous(reports: Mapping[int, ShardReport]) -> bool:
+    """Return whether the reports leave nothing to decide: they all match, and each shard is finite and comes from its owner."""
+    first = reports[min(reports)]
+    sizes = first.shard_sizes
+    return set() < sizes.keys() <= reports.keys() and all(
+        each.is_finite
+        and each.shard_sizes == sizes
+        and each.shards == ((peer,) if peer in sizes else ())
+        and (each is first or _agree(each, first))
+        for peer, each in reports.items()
+    )
 
 
 def _agree(one: ShardReport, other: ShardReport) -> bool:
@@ -235,7 +254,7 @@ def _agree(one: ShardReport, other: ShardReport) -> bool:
 
 def is_valid(shards: ShardReport) -> bool:
     """Return whether the fields of a report are consistent."""
-    if not (
+    if not shards.position or not (
         set(shards.shards) <= shards.shard_sizes.keys() and all(samples > 0 for samples in shards.shard_sizes.values())
     ):
         return False

@@ -35,6 +35,8 @@ class Fingerprint(NamedTuple):
 
         Fields are compared in causal order: different settings lead to different weights, and those to different gradients.
         """
+        if self == other:
+            return ""
         if distance(self.settings, other.settings) > 1e-9:
             return "settings"
         if distance(self.weights, other.weights) > TOLERANCE:

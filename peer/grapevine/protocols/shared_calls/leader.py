@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.balancing.links import MIN_PROBED, MIN_QUANTIZED, is_bottleneck
 from grapevine.protocols.shared_calls.agreement import ShardingAgreement
 from grapevine.protocols.shared_calls.exchange import GRACE, ShardCollector
+from grapevine.protocols.shared_calls.lease import LeaseHolder
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     START,
@@ -30,7 +31,7 @@ from grapevine.protocols.shared_calls.messages import (
     ShardReport,
     encode,
 )
-from grapevine.protocols.shared_calls.planning import NetworkEstimate, PlanHistory, make_plan
+from grapevine.protocols.shared_calls.planning import NetworkEstimate, PlanHistory, make_plan, may_change
 from grapevine.protocols.shared_calls.probing import LinkProber
 from grapevine.protocols.shared_calls.routes import group_obstacle, make_route
 
@@ -98,11 +99,16 @@ class Leader:
         slot: This peer's id.
         options: The user's options.
         send: Sends a message to a peer, which can be this one.
+
+    Attributes:
+        lease: Sees each report first, and passes on those that need a decision.
     """
 
     def __init__(self, slot: int, options: LeaderOptions, send: Callable[[int, Message], object]) -> None:
         self.options = options
         self.plan = ShardingPlan()
+        self.lease = LeaseHolder(slot, send)
+        self._next_plan: ShardingPlan | None = None  # it waits for the end of a lease
         self._history = PlanHistory()
         self._agreement = ShardingAgreement()
         self._slot = slot
@@ -116,11 +122,30 @@ class Leader:
         self._serial = 0
         self._contributors: set[int] = set()  # the peers that contributed to a large all-reduce so far
         self._planned_at = -math.inf
+        self._planned_steps = 0  # the steps that this peer's script had reported at the last plan
         self._began_at = math.inf
         self._announced: set[str] = set()
 
     def add(self, peer: int, shards: ShardReport, now: float) -> None:
-        """Record a peer's report. Call `proceed` afterwards."""
+        """Record a peer's report. Call `proceed` afterwards, unless the lease lasts and passed nothing on."""
+        if (reports := self.lease.add(peer, shards, now)) is not None and not shards.is_copy:
+            self.record(shards.position, reports, now)
+            self._record_seconds(shards, max(each.seconds for each in reports.values()))
+            self._agreement.conclude(reports, {}, self.plan)
+
+    def record(self, position: Position, punctual: Iterable[int], now: float) -> None:
+        """Record that an entry was committed, here or on another host, and which peers reported in time."""
+        self._open.pop(position, None)
+        self._committed.append((position, now))
+        self.lease.settle(position)
+        for peer in punctual:
+            self._punctuality_of(peer).on_time = position
+
+    def _record_seconds(self, report: ShardReport, seconds: float) -> None:
+        key = report.signature_id, bool(report.size)
+        self._usual_seconds[key] = max(seconds, 0.8 * self._usual_seconds.get(key, 0.0))
+
+    def _collect(self, peer: int, shards: ShardReport, now: float) -> None:
         self._serial = max(self._serial, min(shards.serial, MAX_SERIAL))
         if any(shards.position == position for position, _ in self._committed):
             return
@@ -134,6 +159,7 @@ class Leader:
     def follow(self, plan: ShardingPlan) -> None:
         """Adopt the current leader's plan while this peer is a follower."""
         self.plan = plan
+        self._next_plan = None
         self._agreement.keep(())
 
     def probe(self, peer: int, waited: float, now: float) -> None:
@@ -153,7 +179,15 @@ class Leader:
 
     def proceed(self, statuses: Mapping[int, PeerStatus], now: float) -> float:
         """Commit all entries that are ready. Return the time by which this method must be called again."""
-        return min((self._proceed(position, statuses, now) for position in sorted(self._open)), default=math.inf)
+        lease = self.lease
+        deadline = lease.check(statuses, now)
+        while lease.for_leader:
+            self._collect(*lease.for_leader.pop(0))
+        if lease.awaits_answers(now):
+            return deadline
+        if self._next_plan is not None:
+            self._publish_plan(self._next_plan, statuses, now)
+        return min([deadline, *(self._proceed(position, statuses, now) for position in sorted(self._open))])
 
     def _proceed(self, position: Position, statuses: Mapping[int, PeerStatus], now: float) -> float:
         """Advance one pending entry: wait for peers, reassign shards, or commit it. Return its next deadline."""
@@ -170,7 +204,9 @@ class Leader:
         if not collector.received:
             del self._open[position]
             return math.inf
-        if (decision := self._agreement.veto(collector.received, statuses)) is not None:
+        # A peer that is past this position has replicated the pass, unless its host committed the entry under a lease.
+        confirmed = {slot: statuses[slot] for slot in statuses.keys() - self.lease.unconfirmed()}
+        if (decision := self._agreement.veto(collector.received, confirmed)) is not None:
             return self._replicate(decision)
         lacks_peers = position == START and len(collector.received) < self.options.min_machines
         if lacks_peers and now < collector.opened_at + START_SECONDS:
@@ -242,9 +278,7 @@ class Leader:
         entry = collector.entry(now - previous_at)
         last = self._committed[-1][0] if self._committed else None
         were_all_on_time = all(self._punctuality_of(peer).on_time == last for peer in collector.received)
-        self._committed.append((entry.position, now))
-        for peer in collector.received:
-            self._punctuality_of(peer).on_time = entry.position
+        self.record(entry.position, collector.received, now)
         # Two groups of absent peers keep their shards. A peer that replicated this pass is ahead, and waits at its next one. A peer that is
         # out of memory could not compute the replicated passes of a plan that excludes it.
         behind = {
@@ -259,8 +293,7 @@ class Leader:
         reduce_plan = None
         if entry.sources:
             used = collector.received[next(iter(entry.sources.values()))]
-            key = used.signature_id, entry.is_all_reduce
-            self._usual_seconds[key] = max(collector.seconds, 0.8 * self._usual_seconds.get(key, 0.0))
+            self._record_seconds(used, collector.seconds)
             if 4 * used.size > SMALL_BYTES:
                 reduce_plan = self._plan_all_reduce(entry, collector, statuses)
                 if obstacle := group_obstacle(reduce_plan, collector.received):
@@ -277,6 +310,8 @@ class Leader:
             self._send(peer, result)
         if collector.late or collector.faulty:
             self.make_plan(statuses, now)
+        if self.plan.throughputs and self._next_plan is None:
+            self.lease.grant(collector.received, statuses, is_slow=self._probing.rate(statuses) < math.inf)
         for peer in sorted(collector.received):
             self._send(peer, result)
 
@@ -319,6 +354,9 @@ class Leader:
 
     def make_plan(self, statuses: Mapping[int, PeerStatus], now: float) -> None:
         """Compute the sharding plan, and broadcast it if it changed or is due to be repeated."""
+        if self.lease.is_active and not self._is_plan_due(statuses, now):
+            return
+        self._planned_steps = statuses[self._slot].step.num_steps
         running = {slot: status for slot, status in statuses.items() if not status.has_ended}
         largest = max(
             (max(cost.gradient_bytes, cost.result_bytes) for each in running.values() for cost in each.costs.values()),
@@ -344,6 +382,25 @@ class Leader:
         warm_up_passes = FEW_CALLS if now > self._began_at + FEW_SECONDS else FIRST_CALLS
         if position < (warm_up_passes,):
             plan = plan._replace(is_worth_sharding=True)
+        self._publish_plan(plan, statuses, now)
+
+    def _is_plan_due(self, statuses: Mapping[int, PeerStatus], now: float) -> bool:
+        """Return whether to plan during a lease: after a renewal, or while the measurements contradict the plan."""
+        return (
+            now >= self._planned_at + PLAN_SECONDS
+            or statuses[self._slot].step.num_steps != self._planned_steps
+            or may_change(self.plan, (each.costs for each in statuses.values()))
+            or any(balancer.is_losing_time for balancer, _ in self._history.signatures.values())
+        )
+
+    def _publish_plan(self, plan: ShardingPlan, statuses: Mapping[int, PeerStatus], now: float) -> None:
+        """Broadcast a plan. A new one ends the lease, and follows its last entry, so that all scripts get it at the same position."""
+        self._next_plan = None
+        if plan != self.plan:
+            self.lease.end(now)
+            if self.lease.unconfirmed():
+                self._next_plan = plan
+                return
         self._agreement.keep(plan.throughputs)
         if plan != self.plan and not plan.throughputs:
             for peer in {slot for team in self.plan.throughputs.values() for slot in team}:

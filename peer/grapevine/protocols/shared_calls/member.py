@@ -8,21 +8,23 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal
 
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls import routes
+from grapevine.protocols.shared_calls.actions import Action, DownloadState, ReplyToScript, StartAllReduce, StateSaved
 from grapevine.protocols.shared_calls.exchange import is_valid
 from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
 from grapevine.protocols.shared_calls.messages import (
     START,
     BroadcastWeights,
-    CallCost,
     ComputeShards,
     DaemonReply,
     FetchedEntries,
     FetchEntries,
     FingerprintReport,
+    Lease,
+    LeaseEnd,
     LogEntry,
     Message,
     NewEntry,
@@ -45,7 +47,9 @@ from grapevine.protocols.shared_calls.messages import (
     split,
 )
 from grapevine.protocols.shared_calls.peers import PeerTable
+from grapevine.protocols.shared_calls.planning import may_change
 from grapevine.protocols.shared_calls.probing import NUM_PARTS, PROBE_BYTES
+from grapevine.protocols.shared_calls.records import parse_record
 from grapevine.protocols.shared_calls.replica import LogReplica, before
 from grapevine.protocols.shared_calls.request import OpenRequest, WaitReason
 from grapevine.protocols.shared_calls.shared_values import SharedValues
@@ -61,58 +65,6 @@ MISSING_CALLS: Final = 8
 DIVERGENCE_NOTICE: Final = (
     "peers {} and {} have different {}. No forward pass is sharded at the moment, so each peer trains its own model"
 )
-
-
-class StartAllReduce(NamedTuple):
-    """Action: the driver must all-reduce a large vector, and then call `Member.reduced`.
-
-    Attributes:
-        position: The position of the all-reduce.
-        reduce_plan: Its participants and wire format.
-        route: How the vectors move within and between hosts.
-        can_take_part: If False, the driver must refuse the all-reduce, because the script moved on or the decision is a duplicate.
-    """
-
-    position: Position
-    reduce_plan: AllReducePlan
-    route: Route
-    can_take_part: bool
-
-
-class DownloadState(NamedTuple):
-    """Action: the driver must download a donor's training state, and then call `Member.downloaded`."""
-
-    donor: int
-    num_bytes: int
-
-
-class ReplyToScript(NamedTuple):
-    """Action: the driver must reply to the script.
-
-    Attributes:
-        view: The reply.
-        sum_at: If the driver has the all-reduce result for this position, it first writes it to the script's vector.
-    """
-
-    view: DaemonReply
-    sum_at: Position | None
-
-
-class StateSaved(NamedTuple):
-    """Action: the driver can write a checkpoint, because the script saved its state after `Member.request_state`.
-
-    Attributes:
-        offer: Describes the state.
-        frontier: The checkpoint needs the log up to this position.
-        facts: The values that the peers agreed on.
-    """
-
-    offer: StateOffer
-    frontier: Position
-    facts: list[SharedValue]
-
-
-Action: TypeAlias = StartAllReduce | DownloadState | ReplyToScript | StateSaved
 
 
 class Member:
@@ -149,6 +101,8 @@ class Member:
         self.peers = PeerTable(slot)
         self.leader = Leader(slot, options, self._send)
         self.next_at = 0.0
+        self._lease = self.leader.lease
+        self._script_lease: Lease | None = None  # the lease at the last complete reply
         self._replica = replica or LogReplica()
         self.log = self._replica.log
         self._transfer = StateTransfer()
@@ -167,7 +121,7 @@ class Member:
     def ask(self, ask: ScriptRequest, now: float) -> None:
         """Handle a request of the script."""
         request = self._request = OpenRequest(ask, now)
-        if ask.costs is not None and (self._may_change_plan(ask.costs) or self._may_change_plan(self.status.costs)):
+        if ask.costs is not None and may_change(self.plan, (ask.costs, self.status.costs)):
             self._publisher.publish_soon()
         self.status = self.status._replace(
             position=ask.position,
@@ -180,6 +134,7 @@ class Member:
             step=ask.step or self.status.step,
         )
         self._transfer.on_request(ask)
+        self._lease.settle(before(ask.position))
         for encoded in split(ask.data):
             match message := decode(encoded):
                 case LogEntry():
@@ -202,15 +157,18 @@ class Member:
             self._publish_status(now)
         self._proceed(now)
 
-    def _may_change_plan(self, costs: dict[int, CallCost]) -> bool:
-        """Return whether a call signature is missing from the plan, or is sharded although that is slower."""
-        return any(
-            cost.sharded_seconds > cost.replicated_seconds
-            if signature_id in self.plan.throughputs
-            else signature_id not in self.plan.obstacles
-            for signature_id, cost in costs.items()
-            if cost.rate
-        )
+    def report(self, shards: ShardReport, now: float) -> None:
+        """Handle a report that the script sent without a request. Its own entries follow later, so the frontier stays."""
+        last = self._request.ask
+        ask = ScriptRequest(shards.position, cached=last.cached, number=last.number + 1)
+        request = self._request = OpenRequest(ask, now)
+        request.shards = shards
+        request.is_brief = True
+        self.status = self.status._replace(position=shards.position)
+        if self._lease.is_active:
+            request.sent_to = self._lease.leader
+            self._lease.send(request.sent_to, shards._replace(serial=self._replica.serial))
+        self._proceed_in_lease(now)
 
     def resume(self, facts: Iterable[SharedValue], frontier: Position, position: Position, file: str) -> None:
         """Resume from a checkpoint. Call this before the script's first request, after loading the entries into `log`.
@@ -257,7 +215,10 @@ class Member:
         self._receive(peer, message, now)
         if is_new and self.peers.leader(now) == self.slot:
             self._send(peer, self.leader.plan)
-        self._proceed(now)
+        if is_new or not isinstance(message, ShardReport | NewEntry):
+            self._proceed(now)
+        else:
+            self._proceed_in_lease(now)
 
     def reduced(self, position: Position, now: float) -> None:
         """Handle the end of a `StartAllReduce` action, whether or not it succeeded."""
@@ -271,6 +232,7 @@ class Member:
 
     def leave(self, now: float) -> None:
         """Announce that the script exited, so that the other peers need not wait for a timeout."""
+        self._lease.end(now)
         self.status = self.status._replace(has_left=True)
         self._publish_status(now)
 
@@ -313,9 +275,14 @@ class Member:
                     request.heal = message
             case FingerprintReport():
                 self._warn_if_diverged(peer, message)
-            case NewEntry(None, None, data) if isinstance(entry := decode(data), LogEntry):
-                self.log.add(entry, data)
-                self._busy = message.busy
+            case NewEntry(None, None):
+                self._receive_entry(message, now)
+            case Lease(_, node_leaders) if self.slot in node_leaders and (
+                node_leaders.get(peer) == peer == min(node_leaders.values())
+            ):
+                self._lease.begin(message, now)
+            case LeaseEnd():
+                self._receive_lease_end(peer, message, now)
             case NewEntry(AllReducePlan() as reduce_plan, Route() as route, data) if routes.is_valid(
                 route, reduce_plan
             ):
@@ -348,6 +315,28 @@ class Member:
                 self._notices.append(message)
             case _:
                 raise ValueError("invalid message")
+
+    def _receive_entry(self, result: NewEntry, now: float) -> None:
+        """Log an entry. During a lease, pass it straight to the script, unless the script needs a complete reply."""
+        position, record = parse_record(result.data)
+        request = self._request
+        is_routine = self._lease.is_active and self._script_lease is self._lease.terms and position not in self.log
+        has_update = self._notices or self._state_requests
+        if is_routine and request.is_brief and request.waits_for(position) and not has_update:
+            request.is_open = False
+            self.actions.append(result)
+        self.log.put(record)
+        if self._lease.in_doubt == position:
+            self.leader.record(position, self._lease.terms.node_leaders, now)
+        self._busy = result.busy
+
+    def _receive_lease_end(self, peer: int, end: LeaseEnd, now: float) -> None:
+        """End the lease. If the sender's last entry is new, relay it, because the sender may not reach all peers."""
+        self._lease.record_end(peer, end.start, now)
+        if end.data and parse_record(end.data)[0] not in self.log:
+            result = NewEntry(None, None, end.data)
+            self._receive_entry(result, now)
+            self.outbox += [(each, result) for each in self.peers.links - {peer}]
 
     def _receive_all_reduce(self, encoded: bytes, reduce_plan: AllReducePlan, route: Route) -> None:
         """Log the entry of a large all-reduce. If this peer is a participant, make the driver start or refuse it."""
@@ -436,6 +425,13 @@ class Member:
 
     # progress
 
+    def _proceed_in_lease(self, now: float) -> None:
+        """Like `_proceed`, after a report or an entry. While the lease handles these, all other work waits for the next tick."""
+        while self._loopback:
+            self._receive(self.slot, self._loopback.popleft(), now)
+        if not self._lease.is_active or self._lease.for_leader or (self._request.is_open and self._has_result()):
+            self._proceed(now)
+
     def _proceed(self, now: float) -> None:
         """Advance the protocol after an event: send what is due, run the leader role, and reply to the script if possible."""
         self.peers.discount_pause(now)
@@ -448,12 +444,14 @@ class Member:
         others = self.peers.live(now)
         statuses = {self.slot: self.status, **others}
         leader = min(statuses)
+        self._lease.round_trip = max(self.peers.round_trip, self.peers.delay)
+        self._lease.check(statuses, now)
         if leader != self.slot:
             self.leader.follow(self.plan)
         elif is_due:
             self.leader.make_plan(statuses, now)
         self._request_transfer(others, now)
-        if self._request.is_open:
+        if self._request.is_open and not self._lease.awaits_answers(now):
             self._forward_to_leader(others, leader)
         while True:
             while self._loopback:
@@ -461,7 +459,9 @@ class Member:
             deadline = self.leader.proceed(statuses, now)
             if not self._loopback:
                 break
-        if not self.status.has_ended:
+        # An entry in doubt must come from the lease, which also passes it to the leader role and to the other peers.
+        is_in_doubt = self._lease.in_doubt and (self._lease.is_active or self._lease.awaits_answers(now))
+        if not (self.status.has_ended or is_in_doubt):
             fetch = self._replica.fetch(others, self.status.position)
             if fetch is not None:
                 self._send(*fetch)
@@ -495,7 +495,7 @@ class Member:
             self._send(leader, request.fact)
         elif (shards := request.shards) is not None and not self._is_decided(shards.position, others):
             request.sent_to = leader
-            self._send(leader, shards._replace(serial=self._replica.serial))
+            self._lease.send(leader, shards._replace(serial=self._replica.serial))
 
     def _is_decided(self, position: Position, others: dict[int, PeerStatus]) -> bool:
         """Return whether any peer's log has reached this position."""
@@ -620,6 +620,7 @@ class Member:
         compute = None if replica.has(request.ask.position) else request.compute
         messages: list[Message | None] = [compute, request.heal, request.fact, *self._notices]
         self._notices.clear()
+        self._script_lease = self._lease.terms
         view = DaemonReply(
             self.plan,
             frontier,
@@ -636,6 +637,7 @@ class Member:
             save_after=min(self._state_requests.values(), default=None),
             role=request.role,
             group=request.group,
+            has_lease=self._lease.is_active and not self._state_requests,
             busy=self._busy,
             offer=offer,
             state=file,

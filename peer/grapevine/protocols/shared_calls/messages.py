@@ -126,6 +126,7 @@ class ShardReport(NamedTuple):
         obstacle: Why the sender can't shard any pass with this call signature.
         busy: The seconds since the sender's last collective operation ended.
         offer: With `--trusted-network`, the state of the sender's process group.
+        is_copy: Whether the receiver is not the leader, but another node leader of a `Lease`.
         data: The shards' outputs, or a small float32 vector.
     """
 
@@ -148,6 +149,7 @@ class ShardReport(NamedTuple):
     obstacle: str = ""
     busy: Amount = 0.0
     offer: GroupOffer | None = None
+    is_copy: bool = False
     data: Data = b""
 
 
@@ -201,7 +203,7 @@ class Route(NamedTuple):
 
 
 class NewEntry(NamedTuple):
-    """From the leader: a newly committed log entry.
+    """From the leader, or from a node leader during a `Lease`: a newly committed log entry.
 
     Attributes:
         reduce_plan: The participants and the wire format, if the entry needs a large all-reduce.
@@ -214,6 +216,30 @@ class NewEntry(NamedTuple):
     route: Route | None
     data: Data
     busy: Amount | None = None
+
+
+class Lease(NamedTuple):
+    """From the leader: each host commits the next entries by itself, as long as the reports of all peers match (lease.py).
+
+    Attributes:
+        start: The lease covers the entries after this position, which also identifies it.
+        node_leaders: For each peer, the peer that commits the entries of its host.
+    """
+
+    start: Position
+    node_leaders: dict[Number, Number]
+
+
+class LeaseEnd(NamedTuple):
+    """The sender no longer uses a lease.
+
+    Attributes:
+        start: Identifies the lease.
+        data: The last `LogEntry` that the sender committed under it, if any.
+    """
+
+    start: Position
+    data: Data = b""
 
 
 #: The bottleneck that keeps sharding from being faster. shared_calls.proto explains each value.
@@ -566,6 +592,8 @@ class DaemonReply(NamedTuple):
         round_trip: The round-trip time to the farthest host, in seconds.
         has_original_donor: Whether there is a donor that never loaded a state itself.
         group: The process group between hosts for the all-reduce that starts now.
+        has_lease: Whether the script may send a `ShardReport` without a `ScriptRequest`. It counts as the next request, and the
+            answer is only a `NewEntry` if the daemon has no other update.
         number: The sequence number of the request.
         data: Encoded messages, packed by `join`: the next entries, and any `ComputeShards`, `Replicate`,
             `BroadcastWeights`, `SharedValue` or `Notice`.
@@ -594,11 +622,14 @@ class DaemonReply(NamedTuple):
     round_trip: Amount = 0.0
     has_original_donor: bool = False
     group: GroupPlan | None = None
+    has_lease: bool = False
     number: Number = 0
     data: Data = b""
 
 
-_Exchanging: TypeAlias = LogEntry | ShardReport | ComputeShards | NewEntry | ShardingPlan | PeerStatus
+_Exchanging: TypeAlias = (
+    LogEntry | ShardReport | ComputeShards | NewEntry | ShardingPlan | PeerStatus | Lease | LeaseEnd
+)
 _Copying: TypeAlias = FetchEntries | FetchedEntries | StateRequest | StateOffer
 PeerMessage: TypeAlias = (
     _Exchanging

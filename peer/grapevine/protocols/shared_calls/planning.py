@@ -9,7 +9,7 @@ A team maps the peers that shard a pass to their throughput. A secondary is an a
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
@@ -108,6 +108,18 @@ def make_plan(
         if len(team) > 1 and call.seconds(team) <= limit:
             throughputs[signature_id] = team
     return ShardingPlan(throughputs, obstacles, is_worth_sharding)
+
+
+def may_change(plan: ShardingPlan, reports: Iterable[Mapping[int, CallCost]]) -> bool:
+    """Return whether a measured call signature is missing from the plan, or is sharded although that is slower."""
+    return any(
+        cost.sharded_seconds > cost.replicated_seconds
+        if signature_id in plan.throughputs
+        else signature_id not in plan.obstacles
+        for costs in reports
+        for signature_id, cost in costs.items()
+        if cost.rate
+    )
 
 
 def _rank_steps(status: PeerStatus) -> tuple[bool, bool, float]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
-from grapevine.protocols.shared_calls.messages import GRADIENTS, LogEntry, Position, encode, join, split
+from grapevine.protocols.shared_calls.messages import GRADIENTS, LogEntry, Position, decode, encode, join, split
 
 #: The retention tiers. Permanent data are kept for the entire run. Each other tier keeps only its newest `WINDOW_BYTES`.
 #: Checkpoints contain these numbers.
@@ -67,6 +68,15 @@ def record_of(entry: LogEntry, encoded: bytes = b"") -> LogRecord:
     if len(permanent) == len(entry.data):
         return LogRecord(key, entry.seconds, entry.gap, PERMANENT, encoded)
     return LogRecord(key, entry.seconds, entry.gap, tier, encode(entry._replace(data=permanent)), encoded)
+
+
+@lru_cache(maxsize=1)  # the peers of a daemon receive the same entry in turn
+def parse_record(encoded: bytes) -> tuple[Position, LogRecord]:
+    """Return the position and the record of an encoded entry. Raises ValueError if it is invalid."""
+    entry = decode(encoded)
+    if not isinstance(entry, LogEntry):
+        raise ValueError("invalid message")
+    return entry.position, record_of(entry, encoded)
 
 
 def _classify(entry: LogEntry) -> tuple[int, bytes]:

@@ -8,14 +8,12 @@ from grapevine.protocols.shared_calls.log import ReplicatedLog
 from grapevine.protocols.shared_calls.messages import (
     FetchedEntries,
     FetchEntries,
-    LogEntry,
     PeerStatus,
     Position,
-    decode,
     join,
     split,
 )
-from grapevine.protocols.shared_calls.records import key_of, position_of, take_batch
+from grapevine.protocols.shared_calls.records import key_of, parse_record, position_of, take_batch
 
 
 class LogReplica:
@@ -74,10 +72,7 @@ class LogReplica:
         if self.is_lost:
             return
         for encoded in split(reply.data):
-            entry = decode(encoded)
-            if not isinstance(entry, LogEntry):
-                raise ValueError("invalid message")
-            self.log.add(entry, encoded)
+            self.log.put(parse_record(encoded)[1])
         self.frontier = max(self.frontier, reply.frontier)
 
     def read(self, position: Position, cached: Position) -> tuple[list[bytes], Position]:

@@ -38,6 +38,7 @@ class OpenRequest:
         ask: The script's message.
         at: When the wait began.
         is_open: Whether the request is still unanswered.
+        is_brief: Whether the script sent only its report, as it may during a lease.
         shards: The script's report for the leader.
         compute: The leader's request to compute additional shards, or to replicate the pass.
         heal: The leader's request to broadcast the weights.
@@ -53,6 +54,7 @@ class OpenRequest:
         self.ask = ask
         self.at = at
         self.is_open = is_open
+        self.is_brief = False
         self.shards: ShardReport | None = None
         self.compute: ComputeShards | Replicate | None = None
         self.heal: BroadcastWeights | None = None

@@ -209,6 +209,8 @@ class Communicator:
     def _answers(self) -> list[Message]:
         """Wait for the daemon's reply, act on its instructions, and return its answers."""
         answers = self.link.answers()
+        if not self.link.has_update:
+            return answers
         view = self.link.view
         if view.was_idle:
             self.profiler.breakdown.divert("waiting", math.inf)
@@ -223,8 +225,9 @@ class Communicator:
         return answers
 
     def _send(self, shards: ShardReport) -> None:
-        busy = max(time.monotonic() - self.last_exchange_at, 0.0)
-        self.link.send(self._request(shards.position), shards._replace(busy=busy))
+        shards = shards._replace(busy=max(time.monotonic() - self.last_exchange_at, 0.0))
+        if not (self.is_up_to_date and self.link.send_in_lease(shards, self.profiler.reported_at)):
+            self.link.send(self._request(shards.position), shards)
 
     def _await_exchange(self, what: Literal["results", "gradients"]) -> list[Message]:
         """Wait for the answers to this peer's contribution, and split the wait into straggler time and communication time.

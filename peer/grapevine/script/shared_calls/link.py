@@ -18,9 +18,11 @@ from grapevine.protocols.shared_calls.messages import (
     DaemonReply,
     LogEntry,
     Message,
+    NewEntry,
     Notice,
     Position,
     ScriptRequest,
+    ShardReport,
     StreamProgress,
     decode,
     encode,
@@ -33,6 +35,9 @@ from grapevine.system.own_process import print_notice
 #: one that is sharded or replayed from a checkpoint.
 REPORT_SECONDS: Final = 0.05
 SHARING_REPORT_SECONDS: Final = 0.5
+#: During a lease, a script sends its status, its measurements and its own log entries at an interval of half the lease's age,
+#: within these limits. The planner needs the first timings of a plan soonest.
+MIN_RENEWAL_SECONDS, MAX_RENEWAL_SECONDS = 0.2, 0.5
 
 
 class DaemonLink:
@@ -47,6 +52,7 @@ class DaemonLink:
         has_stream: Whether a streamed all-reduce is in progress.
         view: The last reply.
         outbox: Encoded messages to send with the next request. A function stands for one that waits for the device.
+        has_update: Whether that reply was more than a log entry.
     """
 
     def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:
@@ -54,6 +60,7 @@ class DaemonLink:
         self.has_stream = False
         self.view = DaemonReply()
         self.outbox: list[bytes | Callable[[], bytes]] = []
+        self.has_update = True
         self._connection = connection
         self._on_lost = on_lost
         self._entries: dict[Position, LogEntry] = {}
@@ -64,8 +71,10 @@ class DaemonLink:
         self._size = 0  # its number of elements
         self._num_reduced = 0  # the completed elements of the streamed all-reduce, or FAILED
         self._replied_at = 0.0
+        self._leased_at = 0.0  # the time of the last reply without a lease
         self._last_notice = ""
         self._number = 0  # the sequence number of the last request
+        self._is_brief = False  # whether that request was only a report
         self.position: Position = ()  # the position in the last request
         self._is_broken = False  # set during each transfer, so it stays set if the transfer is interrupted
 
@@ -91,6 +100,7 @@ class DaemonLink:
             data = join([*queued, *map(encode, messages)])
             self.outbox = []
             self._number += 1
+            self._is_brief = False
             self.position = ask.position
             file = self._new_file
             self._new_file = ""
@@ -102,6 +112,19 @@ class DaemonLink:
                     )
                 )
 
+    def send_in_lease(self, report: ShardReport, renewed_at: float) -> bool:
+        """Send a report without a request, if there is a lease and no renewal is due. Return whether it was sent."""
+        now = time.monotonic()
+        interval = min(max((now - self._leased_at) / 2, MIN_RENEWAL_SECONDS), MAX_RENEWAL_SECONDS)
+        if now >= renewed_at + interval or self._new_file or not (self.view.has_lease and self.is_idle):
+            return False
+        self._number += 1
+        self._is_brief = True
+        self.position = report.position
+        with suppress(OSError):
+            self._send(report)
+        return True
+
     def answers(self) -> list[Message]:
         """Wait for the reply to the last request. Cache its log entries, print its notices, and return the remaining messages."""
         if self._is_broken:  # the daemon ended, or a signal interrupted a transfer and the script continued
@@ -112,6 +135,16 @@ class DaemonLink:
         try:
             while True:
                 view = self._receive(None)
+                self.has_update = not isinstance(view, NewEntry)
+                if isinstance(view, NewEntry) and self._is_brief:
+                    view = self.view._replace(
+                        number=self._number,
+                        busy=view.busy,
+                        data=join([view.data]),
+                        has_vector=False,
+                        role="",
+                        group=None,
+                    )
                 if isinstance(view, DaemonReply) and view.number == self._number:
                     break
         except (EOFError, OSError):
@@ -120,6 +153,8 @@ class DaemonLink:
             return []
         self.view = view
         self._replied_at = time.monotonic()
+        if not view.has_lease:
+            self._leased_at = self._replied_at
         self.has_stream = view.role not in ("", "group")
         self._num_reduced = 0
         answers: list[Message] = []
@@ -200,6 +235,7 @@ class DaemonLink:
 
     def close(self) -> None:
         self.is_open = False
+        self.has_update = True
         self.has_stream = False
         self._is_broken = False
         self.view = DaemonReply()

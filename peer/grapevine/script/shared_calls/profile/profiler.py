@@ -348,6 +348,11 @@ class Profiler:
             self._snapshots.append(now)
         return _increase(self._snapshots[0], now)
 
+    @property
+    def reported_at(self) -> float:
+        """When `report` last returned costs; minus infinity after `report_at_once`."""
+        return self._reported_at
+
     def report_at_once(self) -> None:
         """Make the next `report` return fresh values, regardless of the reporting interval."""
         self._reported_at = -math.inf
