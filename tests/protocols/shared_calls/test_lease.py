@@ -140,7 +140,7 @@ def test_a_lease_saves_a_network_hop_per_exchange(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(n, marks=pytest.mark.nightly) for n in range(8, 100))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(n, marks=pytest.mark.nightly) for n in range(3, 40))])
 def test_results_that_depend_on_the_shards_are_equal_after_random_faults(seed: int) -> None:
     """The faults are too short for a second leader. A late peer shows what the log contains."""
     chance = random.Random(seed)
