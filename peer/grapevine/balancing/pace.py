@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -44,6 +44,7 @@ class _Step(NamedTuple):
         whole: The seconds that this peer would need for the full batch at the same throughput.
         speed: This peer's throughput as a fraction of the fastest peer's.
         growth: The step's number of samples relative to the first measured step, at least 1.
+        uncontended: The fraction of `computing` in which this peer did not wait for a CPU core.
     """
 
     computing: float
@@ -51,6 +52,7 @@ class _Step(NamedTuple):
     whole: float
     speed: float
     growth: float
+    uncontended: float
 
 
 class SpeedupMeter:
@@ -97,6 +99,8 @@ class SpeedupMeter:
         self._steps_per_exchange = 1
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
+        self._uncontended_whole: deque[float] = deque(maxlen=MAX_STEPS)  # the same without waiting for a CPU core
+        self._contention = 0.0  # total seconds
         self._first_at = self._last_at = self._changed_at = time.monotonic()
         self._is_report_pending = False
         self._waited = 0.0  # total seconds
@@ -128,6 +132,7 @@ class SpeedupMeter:
         *,
         is_replicated: bool = False,
         size: float = 0.0,
+        contention: float = 0.0,
     ) -> None:
         """Record a step whose gradient is complete.
 
@@ -139,6 +144,7 @@ class SpeedupMeter:
             computing: The compute time in seconds. By default, all time since the previous step except `waiting`.
             is_replicated: Whether every peer computed the full batch, because its DataLoader had already prefetched it.
             size: The samples of this step on a single machine, or 0 if unknown. It grows if the script accumulates more batches.
+            contention: The seconds of the compute time in which this peer waited for a CPU core.
         """
         self.num_steps += 1
         now = time.monotonic()
@@ -155,7 +161,10 @@ class SpeedupMeter:
         self._waited += waiting
         self._first_size = self._first_size or size
         growth = max(size / self._first_size, 1.0) if size else 1.0
+        self._contention += contention
+        uncontended = max(1 - contention / computing, 0.0) if computing > 0 else 1.0
         if part == 1 or is_replicated:
+            self._uncontended_whole.append(uncontended * computing / growth)
             self.whole_seconds.append(computing / growth)
         if is_replicated:
             return
@@ -163,9 +172,8 @@ class SpeedupMeter:
             self._full_batch_seconds = computing * self.num_making_steps if self.is_whole else computing / part
         # Ignore the steps in which a straggler catches up, because they are shorter than those of the cluster.
         if self._full_batch_seconds and self._share.speed and (own or not part):
-            self._steps.append(
-                _Step(computing, waiting, self._full_batch_seconds, 1.0 if self.is_whole else self._share.speed, growth)
-            )
+            speed = 1.0 if self.is_whole else self._share.speed
+            self._steps.append(_Step(computing, waiting, self._full_batch_seconds, speed, growth, uncontended))
             if own < total:
                 self._batches_alone += growth * self._share.speed
                 self._batches_own += growth * own / total
@@ -187,7 +195,7 @@ class SpeedupMeter:
         """
         if not self._steps:
             return 1.0
-        computing, waiting, whole, speed, growth = (np.array(column) for column in zip(*self._steps, strict=True))
+        computing, waiting, whole, speed, growth, _ = (np.array(column) for column in zip(*self._steps, strict=True))
         limit = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
         return float(median(np.minimum(whole, limit * growth) * speed / np.maximum(computing + waiting, 1e-9)))
 
@@ -197,17 +205,23 @@ class SpeedupMeter:
         seconds = self._last_at - self._first_at
         if self.is_whole or not self._steps or seconds <= 0:
             return self.gain
-        whole = float(median([step.whole / step.growth for step in self._steps]))
-        alone = min(whole, float(median(self.whole_seconds))) if self.whole_seconds else whole
-        return max(seconds - self._waited + self._batches_alone * alone - self._batches_own * whole, 0.0) / seconds
+        saved = self._saved([step.whole / step.growth for step in self._steps], self.whole_seconds)
+        return max(seconds + saved, 0.0) / seconds
+
+    def _saved(self, extrapolated: Sequence[float], measured: Sequence[float]) -> float:
+        """Return the seconds that sharding has saved, given the times for a full batch from shards and from full batches."""
+        whole = float(median(extrapolated))
+        alone = min(whole, float(median(measured))) if measured else whole
+        return self._batches_alone * alone - self._batches_own * whole - self._waited
 
     @property
     def saved_seconds(self) -> float | None:
-        """The seconds saved compared with a single machine. None if unknown, or if a single machine would make different steps."""
+        """The seconds saved compared with an idle single machine. None if unknown, or if a single machine would make different steps."""
         is_different = self.is_whole or self._counts_samples or self.has_unequal_sites or self.has_copied
         if is_different or self.num_machines == 1 or len(self._steps) < MIN_STEPS:
             return None
-        return (self.overall_speedup - 1) * (self._last_at - self._first_at)
+        extrapolated = [step.uncontended * step.whole / step.growth for step in self._steps]
+        return self._saved(extrapolated, self._uncontended_whole) - self._contention
 
     @property
     def has_shared(self) -> bool:

@@ -325,7 +325,7 @@ class Cluster:
         what = "the whole command" if self.context.optimizers is None else "the whole `with` block"
         return [
             total_speedup_message(
-                what, time.monotonic() - self.context.began_at, saved - self.context.start_seconds - end_seconds
+                what, time.monotonic() - self.context.began_at, saved - self.context.start_cost.seconds - end_seconds
             )
         ]
 

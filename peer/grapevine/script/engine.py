@@ -20,6 +20,7 @@ from grapevine.script.file_access.stage import ScriptPosition
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.recovery.skip_clock import SkipClock
 from grapevine.script.recovery.sources import SourceDigests
+from grapevine.script.start_cost import StartCost
 from grapevine.script.state.constants import record_constants
 from grapevine.script.state.scope import JoinScope
 
@@ -36,7 +37,7 @@ class ScriptContext:
         sources: The digests of the script's files. None if another local process saves the checkpoints.
         num_cores: The thread count while all other local peers are idle. 0 leaves it unchanged.
         began_at: When the command started.
-        start_seconds: The startup time that Grapevine adds.
+        start_cost: The startup time that Grapevine adds.
         builds_same_models: Whether all peers build equal models, so that frozen weights need no copy.
         is_alone: Whether the script has left the cluster because of an unsupported device.
         inventory: The training state outside the optimizers.
@@ -53,7 +54,7 @@ class ScriptContext:
     skip_clock: SkipClock | None = None
     num_cores: int = 0
     began_at: float = field(default_factory=time.monotonic)
-    start_seconds: float = 0.0
+    start_cost: StartCost = field(default_factory=StartCost)
     builds_same_models: bool = False
     is_alone: bool = False
     inventory: Inventory = field(default_factory=Inventory)
@@ -83,14 +84,15 @@ class ScriptContext:
 
     def begin_training(self) -> None:
         """Prepare the first step. Each engine calls this."""
-        if self.skip_clock is not None:
-            self.skip_clock.begin_training()
-        self.files.begin_training()
-        if self.builds_same_models:
-            record_constants()
-        self.inventory.accepts_changes = self.request.resumes_changed
-        self.inventory.on_buffer = self.files.confirm_buffer
-        self.inventory.begin(copies_frozen=not (self.builds_same_models or self.request.is_gossip))
+        with self.start_cost.counted(is_last=True):
+            if self.skip_clock is not None:
+                self.skip_clock.begin_training()
+            self.files.begin_training()
+            if self.builds_same_models:
+                record_constants()
+            self.inventory.accepts_changes = self.request.resumes_changed
+            self.inventory.on_buffer = self.files.confirm_buffer
+            self.inventory.begin(copies_frozen=not (self.builds_same_models or self.request.is_gossip))
 
 
 class Engine(ABC):

@@ -177,7 +177,7 @@ def _start(
         cluster.daemon = daemon
         cluster.context.began_at = began_at
         cluster.activate()
-        cluster.context.start_seconds = time.monotonic() - began_at
+        cluster.context.start_cost.begin_script(time.monotonic() - began_at)
     except BaseException:
         if cluster is not None:
             cluster.close(is_complete=False)

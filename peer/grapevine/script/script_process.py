@@ -35,12 +35,14 @@ from grapevine.channel.events import EndedWithoutStep, StoppedBySignal, emit, re
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 from grapevine.system.passed_signals import Receipts
 from grapevine.system.quick_imports import quick_imports
+from grapevine.system.run_queue import RunQueue
 
 try:
-    import_began = time.monotonic() - time.process_time()
+    import_began, run_queue = time.monotonic() - time.process_time(), RunQueue()
     with quick_imports():
         import grapevine.system.torch_internals  # noqa: F401
-    import_seconds = time.monotonic() - import_began  # the script would pay for these imports without Grapevine too
+    # The script would pay for these imports without Grapevine too, but it would not compete with other processes for a core.
+    import_seconds = time.monotonic() - import_began - run_queue.take()
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
@@ -289,7 +291,7 @@ def main() -> NoReturn:
             stack.enter_context(stop_signals.noticed_signals(receipts))
             cluster.activate()
             own_start = time.time() - LAUNCHED_AT if unused else time.monotonic() - cluster.context.began_at
-            cluster.context.start_seconds = max(own_start - import_seconds, 0.0)
+            cluster.context.start_cost.begin_script(own_start - import_seconds)
             run(files.words(), is_module=kind == "module")
             code = 0
         except BaseException as error:

@@ -31,8 +31,10 @@ _PATHS: Final = MappingProxyType(_with_present_packages(MOVED))
 
 def present_name(name: str) -> str:
     """Return the current import path of the module `name`."""
-    former = max((each for each in _PATHS if f"{name}.".startswith(f"{each}.")), key=len, default=None)
-    return name if former is None else present_name(_PATHS[former] + name.removeprefix(former))
+    former = name
+    while former and former not in _PATHS:
+        former = former.rpartition(".")[0]
+    return present_name(_PATHS[former] + name.removeprefix(former)) if former else name
 
 
 class _FormerNames:

@@ -3,7 +3,30 @@
 from __future__ import annotations
 
 import os
+import weakref
 from contextlib import suppress
+
+
+class RunQueue:
+    """Reads the run-queue wait of the thread that creates it, with one system call. Only Linux reports it; elsewhere it is 0."""
+
+    def __init__(self) -> None:
+        self._descriptor: int | None = None
+        self._nanoseconds = 0
+        with suppress(OSError):
+            self._descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+            weakref.finalize(self, os.close, self._descriptor).atexit = False
+        self.take()
+
+    def take(self) -> float:
+        """Return the seconds that the thread has waited since the previous call, or since this object was created."""
+        before = self._nanoseconds
+        if self._descriptor is not None:
+            try:
+                self._nanoseconds = int(os.pread(self._descriptor, 100, 0).split()[1])
+            except (OSError, IndexError, ValueError):  # the thread has ended, or the script has closed the descriptor
+                self._descriptor = None
+        return (self._nanoseconds - before) / 1e9
 
 
 def waited_seconds() -> float:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from grapevine.balancing.pace import SpeedupMeter
 from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.loader.batches import Batches
 from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice
+from grapevine.system.run_queue import RunQueue
 
 
 class PaceReporter:
@@ -17,6 +21,25 @@ class PaceReporter:
         self._batches = batches
         self._gradients = gradients
         self._pace = pace
+        self._run_queue = RunQueue()
+        self._contention = 0.0
+
+    @contextmanager
+    def communicating(self) -> Iterator[None]:
+        """Ignore the wait for a CPU core inside a `with` block, whose whole duration counts as overhead anyway."""
+        self._contention += self._run_queue.take()
+        yield
+        self._run_queue.take()
+
+    def _take_contention(self) -> float:
+        seconds, self._contention = self.contention, 0.0
+        return seconds
+
+    @property
+    def contention(self) -> float:
+        """The seconds that the script has waited for a CPU core since the last step."""
+        self._contention += self._run_queue.take()
+        return self._contention
 
     def record_step(self, waiting: float, own: float, total: float, num_bytes: int) -> None:
         """Record an all-reduce.
@@ -31,7 +54,15 @@ class PaceReporter:
             self._pace.add_wait(waiting, 1, num_bytes)
             return
         is_replicated = self._batches.batch_size > 0 and total > max(own, self._batches.num_whole)
-        self._pace.add(waiting, own, total, num_bytes, is_replicated=is_replicated, size=self._batches.num_whole)
+        self._pace.add(
+            waiting,
+            own,
+            total,
+            num_bytes,
+            is_replicated=is_replicated,
+            size=self._batches.num_whole,
+            contention=self._take_contention(),
+        )
         self._pace.num_missing += max(self._batches.num_whole - total, 0.0)
         self.print_news()
 
@@ -39,7 +70,7 @@ class PaceReporter:
         """Record a step with `weight` samples that needed no all-reduce."""
         # A peer that left may still have been assigned shards of prefetched batches.
         self._pace.num_missing += max(self._batches.num_whole - weight, 0.0)
-        self._pace.add(0.0, weight, weight, size=self._batches.num_whole)
+        self._pace.add(0.0, weight, weight, size=self._batches.num_whole, contention=self._take_contention())
 
     def record_round_trip(self, seconds: float) -> None:
         self._pace.round_trip = seconds

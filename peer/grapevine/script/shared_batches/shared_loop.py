@@ -14,8 +14,8 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -159,7 +159,8 @@ class SplitLoop(Engine):
 
     @property
     def saved_seconds(self) -> float | None:
-        return self.pace.saved_seconds
+        saved = self.pace.saved_seconds
+        return None if saved is None else saved - self._reporter.contention
 
     @property
     def is_first_part(self) -> bool:
@@ -219,12 +220,20 @@ class SplitLoop(Engine):
     # `Reducer`, for the gradients
 
     def allocate(self, num_elements: int) -> Tensor:
-        return self._daemon.allocate(num_elements)
+        with self._starting():  # the first call waits for the daemon
+            return self._daemon.allocate(num_elements)
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """Count a `with` block as Grapevine's startup."""
+        with self._context.start_cost.counted(), self._reporter.communicating():
+            yield
 
     def all_reduce(self, vector: Tensor, contribution: Contribution) -> AllReduceResult:
         now, copying = time.monotonic(), self.gradients.copy_time.take()
         self._joiner.exclude_time(copying)
-        total = self._reduce_or_skip(vector, contribution, max(now - copying - self._status.computes_since, 0.0))
+        with self._reporter.communicating():
+            total = self._reduce_or_skip(vector, contribution, max(now - copying - self._status.computes_since, 0.0))
         if total is not SKIPPED:
             num_bytes = self._compressed_bytes(contribution) or vector.nbytes
             self._reporter.record_step(time.monotonic() - now + copying, contribution.weight, total.weight, num_bytes)
@@ -237,7 +246,8 @@ class SplitLoop(Engine):
         """All-reduce a gradient. Keep it local if the loop is not connected to the others, and skip it if the loop is behind them."""
         own = AllReduceResult(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
         if not self._status.num_all_reduces:
-            self._before_first_all_reduce()
+            with self._context.start_cost.counted():
+                self._before_first_all_reduce()
         if self._sender.must_save:
             self._sender.send()
         if self._status.has_begun:
@@ -278,7 +288,9 @@ class SplitLoop(Engine):
     # callbacks
 
     def _join(self) -> None:
-        self._joiner.join()
+        if not self._status.has_begun:
+            with self._starting():
+                self._joiner.join()
 
     def _keeps_local(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
         return self._exchange.keeps_local(weight, kind, is_last)

@@ -185,11 +185,9 @@ class CallLoop(Engine):
 
     def _connect(self) -> Communicator:
         if self._communicator is None:
-            began = time.monotonic()
-            communicator = Communicator(
-                self.connection, self._context.peer, adopts=self._context.optimizers is not None
-            )
-            self._context.start_seconds += time.monotonic() - began
+            with self._context.start_cost.counted():
+                peer = self._context.peer
+            communicator = Communicator(self.connection, peer, adopts=self._context.optimizers is not None)
             communicator.on_lost = self._daemon.raise_refusal
             communicator.profiler.min_batch_norm, communicator.on_reply, communicator.on_fast_forward = (
                 self._request.min_batch_norm,

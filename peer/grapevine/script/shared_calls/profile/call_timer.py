@@ -17,6 +17,7 @@ NUM_TIMINGS: Final = 9
 #: How a forward pass ran. "shared": sharded. "logged": sharded among other peers only. "skipped": replicated, but this peer
 #: fast-forwarded through it. "whole": replicated. An interval with several modes counts for the one that is listed first.
 CallMode: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
+_MODES: Final = get_args(CallMode)
 
 
 class CallTimer:
@@ -54,7 +55,7 @@ class CallTimer:
     def end(self) -> None:
         """End the current interval. The first one in a new mode is not measured, because new shapes are slow and peers catch up."""
         if self._work:
-            mode: CallMode = min(self._work, key=get_args(CallMode).index)
+            mode: CallMode = min(self._work, key=_MODES.index)
             self.count += 1
             if mode in ("shared", "logged"):
                 self.num_sharded += 1

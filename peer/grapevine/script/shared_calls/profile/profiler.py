@@ -25,6 +25,7 @@ from grapevine.script.shared_calls.profile.advice import (
 )
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 from grapevine.script.shared_calls.profile.bypass import BypassPolicy
+from grapevine.script.shared_calls.profile.contention import UncontendedPasses
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.profile.step_timer import StepMode, StepTimer, StepTiming
 from grapevine.script.shared_calls.profile.time_breakdown import TimeBreakdown, describe, seconds_by_category
@@ -84,9 +85,11 @@ class Profiler:
         self._at_step = self._sums.copy()  # the totals at the end of the last step
         self._at_timed = self._sums.copy()  # the totals at the last step that was passed to the timer
         self._at_first = self._sums.copy()  # the totals at the end of the first step
-        self._open_calls: list[CallSignature] = []
+        self._open_calls: list[tuple[CallSignature, int]] = []  # with their input elements
+        self._uncontended = defaultdict[int, UncontendedPasses](UncontendedPasses)  # by the number of the signature
         self._snapshots = deque([self._sums.copy()], NUM_SNAPSHOTS)  # snapshots of the totals for the sliding window
         self._totals = ScriptTotals()
+        self._samples = 0  # the training samples that this peer computed
         self._counted = 0.0  # the compute seconds since `begin` that were already reported
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
@@ -102,6 +105,8 @@ class Profiler:
         self._first_step = self.steps
         self._before = self.breakdown.read()
         self._sums.clear()
+        self._uncontended.clear()
+        self.breakdown.contention.clear()
         self._at_step, self._at_timed, self._at_first = (self._sums.copy() for _ in range(3))
         self._snapshots = deque([self._sums.copy()], NUM_SNAPSHOTS)
         self._counted = 0.0
@@ -142,38 +147,42 @@ class Profiler:
         enclosing = self._open_calls
         if enclosing:
             signature.outer = next(
-                (each for each in enclosing if each.sharding_spec is not None and each.sharding_spec.obstacle), None
+                (each for each, _ in enclosing if each.sharding_spec is not None and each.sharding_spec.obstacle), None
             )
-        enclosing.append(signature)
+        enclosing.append((signature, work))
+        contention, account = self.breakdown.contention, replicated_account(signature)
+        replicated, waited = signature.replicated_seconds, contention[account]
         try:
-            with self.breakdown.also_record_in(signature.costs.call_timer.accounts), self.breakdown.on("sharing"):
+            with self.breakdown.on("sharing", signature.costs.call_timer.accounts):
                 yield
         finally:
             enclosing.pop()
+            if work and (seconds := signature.replicated_seconds - replicated - (contention[account] - waited)) > 0:
+                self._uncontended[signature.number].replicated.append(seconds / work)
             if not enclosing and signature.is_in_step:
-                self.add("work", work)
+                self._sums["work"] += work
             elif not enclosing:
-                self.add("evaluations", 1)
+                self._sums["evaluations"] += 1
                 if signature.sharding_spec is not None and not signature.sharding_spec.obstacle:
-                    self.add("evaluation", time.monotonic() - began)
+                    self._sums["evaluation"] += time.monotonic() - began
 
     def add_sharded(self, signature: CallSignature) -> None:
         """Record that a forward pass was sharded. Occasional evaluations are not counted."""
-        self.add("sharded calls", 1 if signature.is_in_step else 0)
+        self._sums["sharded calls"] += 1 if signature.is_in_step else 0
 
     @contextmanager
     def recomputing(self, rows: int) -> Iterator[None]:
         """Time a `with` block that recomputes this many samples after their forward pass returned."""
-        self.add("own rows", rows)
+        self._sums["own rows"] += rows
         with self.breakdown.on("shards again"):
             yield
 
     def add_rows(self, own: int, total: int, *, is_training: bool) -> None:
         """Record that this peer computed `own` of the `total` samples of a forward pass."""
-        self.add("own rows", own)
-        self.add("rows", total)
+        self._sums["own rows"] += own
+        self._sums["rows"] += total
         if is_training:
-            self._totals = self._totals._replace(samples=self._totals.samples + own)
+            self._samples += own
 
     def add_recomputed(self, rows: Mapping[int, int]) -> None:
         """Record the samples that this peer computes in place of other peers. `rows` maps each peer to a number of samples."""
@@ -190,9 +199,17 @@ class Profiler:
         speeds = self._view.plan.throughputs.get(signature.number, {})
         costs = signature.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
-        self.add("alone", seconds / fraction * relative * costs.efficiency)
-        self.add("own work", seconds * relative * costs.efficiency)
-        self.add("inefficient", seconds * (1 - costs.efficiency))
+        alone = seconds / fraction * relative * costs.efficiency
+        self._sums["alone"] += alone
+        self._sums["own work"] += seconds * relative * costs.efficiency
+        self._sums["inefficient"] += seconds * (1 - costs.efficiency)
+        passes = self._uncontended[signature.number]
+        seconds = max(seconds - self.breakdown.contention.pop("shards", 0.0), 0.0)
+        passes.estimated += alone
+        passes.extrapolated += seconds / fraction * relative
+        if self._open_calls:
+            passes.forward += seconds
+            passes.work += fraction * self._open_calls[-1][1]
 
     def add_replicated_backward(self, seconds: float) -> None:
         """Record the replicated portion of a backward pass.
@@ -212,7 +229,7 @@ class Profiler:
         fastest = max(
             [signature.costs.replicated_rate, *self._view.plan.throughputs.get(signature.number, {}).values()]
         )
-        self.add("alone", work * signature.costs.factor / fastest if fastest else 0.0)
+        self._sums["alone"] += work * signature.costs.factor / fastest if fastest else 0.0
 
     def gap(self) -> float:
         """Return the seconds since the previous entry of the replicated log, and start timing the next interval."""
@@ -226,10 +243,10 @@ class Profiler:
         self._backward = 0.0
         if self._began_at is not None:
             seconds = time.monotonic() - self._began_at - self._sums["all"]
-            self.add("all", seconds)
-            self.add("steps", 1)
+            self._sums["all"] += seconds
+            self._sums["steps"] += 1
             is_peer_missing = self._view.num_machines < self.num_machines
-            self.add("incomplete", seconds if is_peer_missing else 0.0)
+            self._sums["incomplete"] += seconds if is_peer_missing else 0.0
             self._at_step = self._sums | {name: now - self._before[name] for name, now in self.breakdown.read().items()}
             if self.steps <= self._first_step + 1:
                 self._at_first = self._at_step
@@ -273,7 +290,7 @@ class Profiler:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
         self._view = view
         now = time.monotonic()
-        self.add("replies with company", 1 if view.plan.is_worth_sharding else 0)
+        self._sums["replies with company"] += 1 if view.plan.is_worth_sharding else 0
         self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
             known = self._obstacles | view.plan.obstacles
@@ -330,6 +347,7 @@ class Profiler:
         limit, reason = self._bottleneck(recent)
         self._totals = self._totals._replace(
             steps=self.steps,
+            samples=self._samples,
             seconds=seconds,
             loss=self.loss,
             gain=self._speedup(recent),
@@ -373,14 +391,20 @@ class Profiler:
 
     @property
     def saved_seconds(self) -> float | None:
-        """The seconds saved so far compared with a single machine. None without other peers, or after a fast-forward."""
+        """The seconds saved so far compared with an idle single machine. None without other peers, or after a fast-forward."""
         accounts = self.breakdown.read()
         if self._began_at is None or accounts["fast_forward"] or self.num_machines == 1:
             return None
         sums = self._sums | _increase(self._before, accounts)
         sums["all"] = time.monotonic() - self._began_at
         earlier = seconds_by_category(self._before)
-        return (self._speedup(sums) - 1) * sums["all"] - self._before["start waiting"] - earlier["trials"]
+        waited = seconds_by_category(self.breakdown.contention)
+        excess = sum(seconds for name, seconds in waited.items() if name not in CLUSTER_CATEGORIES)
+        excess += sum(each.overestimate for each in self._uncontended.values())
+        if self.timer.overestimate:  # measured in steps alone, so it includes contention
+            excess = max(excess, self.timer.overestimate * sums["sharded work"])
+        alone = max(_single_machine_seconds(sums) - excess, 0.0)
+        return alone - sums["all"] - self._before["start waiting"] - earlier["trials"]
 
     def reason(self) -> str:
         """Return a message with the bottleneck and its fix, or an empty string if the speedup is good."""
@@ -435,7 +459,7 @@ class Profiler:
 
 
 def _increase(before: Sums, after: Sums) -> Sums:
-    return defaultdict(float, {name: value - before.get(name, 0.0) for name, value in after.items()})
+    return defaultdict(float, {name: value - before[name] for name, value in after.items()})
 
 
 def _single_machine_seconds(sums: Sums) -> float:

@@ -89,14 +89,15 @@ class CallStatistics:
 
     def add_shard(self, work: float, seconds: float) -> None:
         """Record the duration of a forward pass on this peer's shard."""
-        if time.monotonic() > self._shard_at + REMEASURE_SECONDS:
+        now = time.monotonic()
+        if now > self._shard_at + REMEASURE_SECONDS:
             self._shard_rates.clear()
         self._shard_rates.append(work / max(seconds, 1e-7))
-        self._shard_at = time.monotonic()
+        self._shard_at = now
         self.forward = self.forward + seconds
         self._num_replicated = 0
-        if (rate := self.shard_rate) and self.replicated_rate:
-            self.efficiency = min(rate / self.replicated_rate, 1.0)
+        if (rate := self.shard_rate) and (replicated_rate := self.replicated_rate):
+            self.efficiency = min(rate / replicated_rate, 1.0)
 
     @property
     def replicated_rate(self) -> float:

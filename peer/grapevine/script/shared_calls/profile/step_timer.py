@@ -106,8 +106,8 @@ class StepTimer:
         if len(self._recent) + 1 < (SHARDED_ITERATIONS if step.way == "sharded" else REPLICATED_ITERATIONS):
             return
         self._paces[step.way] = _MedianTiming(
-            median_low((each.seconds - each.checks) / each.work for each in self._recent),
-            median_low(each.estimate / each.work for each in self._recent),
+            median_low([(each.seconds - each.checks) / each.work for each in self._recent]),
+            median_low([each.estimate / each.work for each in self._recent]),
             len(self._recent),
         )
         if step.way != "sharded" and self._num_sharded > 0 and len(self._recent) >= WARM_STEPS:
