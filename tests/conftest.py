@@ -148,7 +148,7 @@ def grapevine(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str
     from grapevine.cli import main  # imported here, because half of the tests do not need it
 
     # A command ends its process at once if code of the task still runs, for instance an evaluation. This would end pytest.
-    monkeypatch.setattr("grapevine.cli.app.exit_at_once", sys.exit)
+    monkeypatch.setattr("grapevine.cli.entry.exit_at_once", sys.exit)
 
     def run(*words: str) -> Done:
         monkeypatch.setattr(sys, "argv", ["grapevine", *words])

@@ -19,7 +19,9 @@ FOR_TESTS: Final = (
     OPTIMIZER_MODULE,
     "grapevine.launch.sessions.loop_daemon",
     "grapevine.launch.sessions.gossip_session",
+    "grapevine.launch.ssh.launcher",
     "grapevine.script.cluster",
+    "grapevine.script.gossip.gossip_loop",
     "numpy.ma",
     "pytest",
 )

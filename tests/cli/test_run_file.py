@@ -26,7 +26,7 @@ def launched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
         found.append((arguments, options))
         return 0
 
-    for name in ("cli.script.launch", "cli.places.launch_on_hosts", "launch.slurm.launch_task"):
+    for name in ("cli.script.launch", "launch.ssh.launcher.launch_on_hosts", "launch.slurm.launch_task"):
         monkeypatch.setattr(f"grapevine.{name}", launch)
     monkeypatch.setenv("GRAPEVINE_SECRET", "3f9a1c7be04d58a26b91f0c4d7e3a85b")
     monkeypatch.setenv("HOME", str(tmp_path))

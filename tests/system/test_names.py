@@ -77,7 +77,7 @@ def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_nump
     soon as the program makes an optimizer."""
     program = (
         "import json, numpy.random, sys, torch; before = set(sys.modules)\n"
-        "import grapevine.script.own_loop, grapevine.script.loader.batches\n"
+        "import grapevine.script.own_loop, grapevine.script.gossip.gossip_loop\n"
         "print(json.dumps(sorted((sys.modules.keys() - before) & sys.stdlib_module_names)))"
     )
     assert json.loads(python(Path.cwd(), "-c", program)) == []

@@ -1,14 +1,8 @@
-"""Declare the commands of `grapevine`, and convert errors to a message and an exit code. A command imports its module only when it runs,
-so that `grapevine --help` does not load torch."""
+"""Declare the commands of `grapevine`. A command imports its module only when it runs, so that `grapevine --help` does not load torch."""
 
 from __future__ import annotations
 
-import atexit
-import errno
-import gc
-import logging
 import os
-import signal
 import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -16,41 +10,28 @@ from typing import Annotated
 
 import typer
 
-from grapevine.channel.events import record_error
 from grapevine.cli import script
 from grapevine.cli.certificates import app as certificates_app
 from grapevine.cli.options import (
     JOIN_OPTIONS,
     Certificates,
-    Commands,
     JoinCommand,
     SecretFile,
     all_but,
     switch,
     with_options,
 )
-from grapevine.cli.short_help import RunCommand
+from grapevine.cli.root import make_app
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, Config
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for, keyrings_of_runs
 from grapevine.security.secret import create_secret, new_secret
-from grapevine.system.event_loop import Background, run_loop
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
-from grapevine.system.logs import as_json, configure_logs, event
-from grapevine.system.own_process import exit_at_once, print_notice
-from grapevine.system.version import __version__
-from grapevine_topology import TopologyError
+from grapevine.system.event_loop import run_loop
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.logs import configure_logs
 
-app = typer.Typer(
-    name="grapevine",
-    help="Fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines. Start with `grapevine run -h`.",
-    cls=Commands,
-    context_settings={"help_option_names": ["--help", "-h"]},
-    no_args_is_help=True,
-    add_completion=False,
-    pretty_exceptions_enable=False,
-)
+app = make_app()  # the help lists the commands in the order of their registration
 
 
 Task = Annotated[
@@ -62,74 +43,6 @@ PlugIn = Annotated[
 AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run")]
 AsJson = Annotated[bool, switch("--json", "Print JSON")]
 console = make_console()
-log = logging.getLogger("grapevine.run")
-
-
-def main() -> None:
-    """Run the command that the user typed. An expected error ends it with a message on standard error and a documented exit code."""
-    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # see grapevine/__main__.py
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Without this, the garbage collector visits all objects of torch when the interpreter ends. That takes almost a second.
-    atexit.register(gc.freeze)
-    try:
-        _run()
-    except SystemExit as end:
-        # The interpreter would wait for the code of a task that still runs. `run` has closed everything, and has no code of the user
-        # in this process, so it saves the time for unloading torch.
-        if Background.busy or sys.argv[1:2] == ["run"]:
-            exit_at_once(end.code if isinstance(end.code, int) else 0)
-        raise
-
-
-def _run() -> None:
-    """Run the command, and raise SystemExit at its end. Only a bug raises another exception, whose traceback Python prints."""
-    try:
-        app()
-    except Fatal as fatal:
-        _fail(fatal.code, fatal.sentence)
-    except (ConfigError, TopologyError) as error:
-        record_error(error)
-        _fail(ExitCode.CONFIG, str(error))
-    except KeyboardInterrupt:
-        sys.exit(ExitCode.INTERRUPTED)
-    except Exception as error:
-        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
-            _fail(ExitCode.CONFIG, "too many open files; raise the limit (ulimit -n), or run fewer peers")
-        if not as_json():
-            raise
-        log.critical(
-            "a bug in Grapevine", exc_info=True, extra=event("failed", code=int(ExitCode.BUG), exit=ExitCode.BUG.name)
-        )
-        sys.exit(ExitCode.BUG)
-
-
-def _fail(code: ExitCode, sentence: str) -> None:
-    if as_json():
-        log.error("%s", sentence, extra=event("failed", code=int(code), exit=code.name))
-    else:
-        print_notice(sentence)
-    sys.exit(code)
-
-
-def _version(wanted: bool) -> None:
-    if wanted:
-        console.print(f"grapevine {__version__}")
-        raise typer.Exit
-
-
-@app.callback()
-def _root(
-    version: Annotated[
-        bool, typer.Option("--version", metavar="", callback=_version, is_eager=True, help="Print the version")
-    ] = False,
-) -> None:
-    return None
-
-
-# The help lists the commands in the order of their registration.
-app.command(cls=RunCommand, context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})(
-    script.run
-)
 
 
 @app.command()

@@ -18,10 +18,7 @@ from grapevine.launch.local.gpus import find_gpus
 from grapevine.launch.local.resuming import with_checkpoints
 from grapevine.launch.sessions.listener import MIN_SHARED_SECONDS
 from grapevine.launch.ssh.folder import MAX_MEGABYTES
-from grapevine.launch.ssh.hosts import parse_hosts, read_hostfile
-from grapevine.launch.ssh.install.plan import make_plan
-from grapevine.launch.ssh.job import PORT, Job
-from grapevine.launch.ssh.launcher import launch_on_hosts
+from grapevine.launch.ssh.hosts import PORT, parse_hosts, read_hostfile
 from grapevine.options.config import flag
 from grapevine.options.request import SLOTS
 from grapevine.options.scripts import ScriptOptions
@@ -147,6 +144,11 @@ def short_seconds(options: ScriptOptions) -> float:
 
 def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str]) -> int:
     """Run the script and its arguments (`words`) on the hosts through ssh, and return the exit code. Raise ConfigError."""
+    # The scripts of a local run would wait for these imports.
+    from grapevine.launch.ssh.install.plan import make_plan
+    from grapevine.launch.ssh.job import Job
+    from grapevine.launch.ssh.launcher import launch_on_hosts
+
     given = context.params
     hosts = read_hostfile(Path(given["hostfile"])) if given["hosts"] is None else parse_hosts(given["hosts"])
     if options.given.get("trusted_network") and len(hosts) < 2:

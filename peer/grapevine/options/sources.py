@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, flag, validated
-from grapevine.options.scenario import Scenario
 from grapevine.security.secret import VARIABLE
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.text_file import parse_toml, read_text
@@ -83,6 +82,8 @@ def without_removed(given: Mapping[str, object]) -> dict[str, object]:
 
 def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
     """Return the unvalidated options in a config file, which may also contain the keys in `further`. Raise ConfigError."""
+    from grapevine.options.scenario import Scenario  # slow to import, and most commands have no file
+
     try:
         values = parse_toml(read_text(path))
     except OSError as error:

@@ -30,7 +30,6 @@ from grapevine.script.global_hooks import (
     AFTER_STEP,
     hooked,
 )
-from grapevine.script.gossip.gossip_loop import GossipLoop
 from grapevine.script.group_of_one import group_of_one
 from grapevine.script.loader import batches
 from grapevine.script.patching import picklable_originals
@@ -160,6 +159,8 @@ class Cluster:
         """Install the hooks and patches of the selected engine."""
         global _active
         request, _active = self._request, self
+        if request.is_gossip:  # other scripts need not wait for this import, and it must precede the patches
+            from grapevine.script.gossip.gossip_loop import GossipLoop
         if device := unsupported_device(each for one in self.context.optimizers or () for each in parameters_of(one)):
             self._train_alone(device)
             return

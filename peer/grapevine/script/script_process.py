@@ -40,9 +40,11 @@ from grapevine.system.run_queue import RunQueue
 try:
     import_began, run_queue = time.monotonic() - time.process_time(), RunQueue()
     with quick_imports():
-        import grapevine.system.torch_internals  # noqa: F401
+        import grapevine.system.torch_internals
     # The script would pay for these imports without Grapevine too, but it would not compete with other processes for a core.
     import_seconds = time.monotonic() - import_began - run_queue.take()
+    with quick_imports():
+        import grapevine.script.cluster  # noqa: F401
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 

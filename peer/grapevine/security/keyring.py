@@ -16,10 +16,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from grapevine.security.certificates import Credentials, issue
-from grapevine.security.revocation import CRL_FILE, RevocationList
 from grapevine.security.secret import (
     VARIABLE,
     InvalidSecret,
@@ -32,6 +30,9 @@ from grapevine.security.secret import (
 )
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.text_file import read_text
+
+if TYPE_CHECKING:  # the scripts of `grapevine run` would wait for the import of cryptography
+    from grapevine.security.certificates import Credentials
 
 #: The files in the folder of `--certificates`. The Kubernetes tool cert-manager uses these names.
 FILES: Final = ("ca.crt", "tls.crt", "tls.key")
@@ -52,6 +53,8 @@ class Keyring:
         Args:
             slot: The peer's id, or None for a process that only observes, such as `grapevine status`.
         """
+        from grapevine.security.certificates import issue
+
         return self.certificates or issue(self.secrets, slot)
 
     def read_tokens(self) -> tuple[str, ...]:
@@ -96,6 +99,9 @@ def find_keyring(certificates: Path | None, secret_file: Path | None, environmen
     else:
         accepted = ()
     if certificates is not None:
+        from grapevine.security.certificates import Credentials
+        from grapevine.security.revocation import CRL_FILE, RevocationList
+
         authorities, certificate, key = (_read(certificates / name, "--certificates").encode() for name in FILES)
         # tls.crt may also contain the intermediate authority that signs the list.
         revocations = RevocationList(certificates / CRL_FILE, authorities + b"\n" + certificate)

@@ -90,7 +90,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
         found.append(job)
         return 0
 
-    monkeypatch.setattr("grapevine.cli.places.launch_on_hosts", launch)
+    monkeypatch.setattr("grapevine.launch.ssh.launcher.launch_on_hosts", launch)
     return found
 
 

@@ -13,6 +13,8 @@ from grapevine.launch.node_lists import expand
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.text_file import read_text
 
+#: The default of `--port`.
+PORT: Final = 7000
 #: What follows the hosts of an entry in the files of DeepSpeed and Open MPI.
 SLOTS: Final = re.compile(r"(?:\s+slots\s*=\s*([1-9]\d*))?(?:\s+max[_-]slots\s*=\s*\d+)?$")
 #: An ssh destination. Except in a URL, a number after a colon is the process count, following MPICH.

@@ -22,7 +22,6 @@ from grapevine.options.request import SLOTS
 from grapevine.options.scripts import ScriptOptions
 from grapevine.system.exit_codes import ConfigError
 
-PORT: Final = 7000
 #: File in the `--checkpoint` folder whose key names the hosts' checkpoint folders. Deleting the local folder therefore starts afresh.
 KEY_FILE: Final = "hosts.key"
 
