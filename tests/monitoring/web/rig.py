@@ -17,6 +17,7 @@ from grapevine.members.digest import Digest
 from grapevine.members.records import Member, State
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
+from grapevine.monitoring.web.port import listen
 from grapevine.monitoring.web.server import WebServer
 from grapevine.protocols.gossip.coordination import Coordination
 from tests.daemon.rig import config
@@ -179,7 +180,9 @@ async def running_server(
     for _ in range(3):
         metrics.closed_message("new")
     server = WebServer(monitor or make_monitor(), metrics, tokens)
-    port = await server.start(host, 0)
+    listener = listen(host, 0)
+    port = listener.getsockname()[1]
+    await server.start(listener)
     try:
         yield RunningServer(server, port, metrics)
     finally:

@@ -11,6 +11,7 @@ import socket
 import time
 from base64 import b64encode
 from hashlib import sha256
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import generate_latest
@@ -19,6 +20,7 @@ from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web import server as web_server
 from grapevine.monitoring.web.cluster_monitor import PeerEnd
 from grapevine.monitoring.web.page import load_page
+from grapevine.monitoring.web.port import listen, serving
 from grapevine.monitoring.web.server import MAX_CONNECTIONS, MAX_STREAMS, WebServer
 from tests.monitoring.web.rig import (
     RunningServer,
@@ -446,14 +448,27 @@ async def test_stop_sends_the_final_state_and_takes_a_limited_time(
                 stream.close()
 
 
-async def test_start_raises_the_error_of_the_system_if_the_port_is_in_use() -> None:
+def test_listen_raises_the_error_of_the_system_if_the_port_is_in_use() -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
-        server = WebServer(make_monitor(), PeerMetrics("run", 0))
         with pytest.raises(OSError, match="Address already in use"):
-            await server.start("127.0.0.1", other.getsockname()[1])
-        await server.stop()
+            listen("127.0.0.1", other.getsockname()[1])
+
+
+@pytest.mark.parametrize("num_clients", [0, 3])
+async def test_a_lazy_server_starts_for_its_first_client_and_answers_all(
+    monkeypatch: pytest.MonkeyPatch, num_clients: int
+) -> None:
+    monkeypatch.setattr(web_server, "WebServer", made := Mock(side_effect=WebServer))
+    listener, metrics = listen("127.0.0.1", 0), PeerMetrics("run", 0)
+    client = RunningServer(made, listener.getsockname()[1], metrics)
+    async with serving(listener, make_monitor(), metrics, (), is_lazy=True):
+        await asyncio.sleep(0.05)
+        made.assert_not_called()
+        responses = await asyncio.gather(*(client.get("/healthz") for _ in range(num_clients)))
+    assert [status for status, _, _ in responses] == [200] * num_clients
+    assert listener.fileno() == -1
 
 
 def test_the_data_of_an_event_is_one_line() -> None:

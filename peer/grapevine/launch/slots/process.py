@@ -22,7 +22,8 @@ from grapevine.daemon.sharing_peer import SharingPeer
 from grapevine.launch.slots.start import Slot
 from grapevine.members.deadlines import PRESETS
 from grapevine.monitoring.tracing import open_tracing
-from grapevine.options.config import Config
+from grapevine.monitoring.web.port import listen, serving
+from grapevine.options.config import SCRIPT, Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
 from grapevine.system.allocator import release_free_memory
@@ -162,20 +163,15 @@ async def _serving_web(config: Config, host: BasePeer, keyring: Keyring) -> Asyn
     if config.metrics_port < 0:
         yield
         return
-    from grapevine.monitoring.web.server import (
-        WebServer,
-    )  # imported here, as it takes 0.3 s and the launcher does not need it
-
     address = config.listen.rpartition(":")[0] or "127.0.0.1"
-    web = WebServer(host.monitor, host.metrics, () if is_local(config.listen) else keyring.read_tokens())
+    tokens = () if is_local(config.listen) else keyring.read_tokens()
     try:
-        port = await web.start(address, config.metrics_port)
+        listener = listen(address, config.metrics_port)
     except OSError:
         why = listen_error(f"{address}:{config.metrics_port}")
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
         raise Fatal(ExitCode.PORT, f"peer {host.peer} can't serve metrics: {why.strerror}{advice}") from None
-    host.bound = BoundPorts(host.peer, "", port)
-    try:
+    host.bound = BoundPorts(host.peer, "", listener.getsockname()[1])
+    is_lazy = config.task == SCRIPT and not config.metrics_port  # health checks and scrapes use a fixed port
+    async with serving(listener, host.monitor, host.metrics, tokens, is_lazy=is_lazy):
         yield
-    finally:
-        await web.stop()

@@ -89,13 +89,14 @@ class WebServer:
         self._scraped = asyncio.Event()
         self._next_scrape = 0.0  # the time before which the next request of Prometheus is expected
 
-    async def start(self, host: str, port: int) -> int:
-        """Listen on this port, or on any free port if it is 0. Return the port. Raises OSError."""
-        listener = _listen(host, port)
+    async def start(self, listener: socket.socket, client: socket.socket | None = None) -> None:
+        """Serve the clients of a listening socket, including one that it has already accepted."""
         await self._runner.setup()
         self._listener = await self._loop.create_server(self._accept, sock=listener)
         self._tick()
-        return int(listener.getsockname()[1])
+        if client is not None:
+            with suppress(OSError):  # it may have disconnected
+                await self._loop.connect_accepted_socket(self._accept, client)
 
     async def stop(self) -> None:
         """Send the final state to all pages, wait up to GRACE_SECONDS for responses in progress, then close all connections."""
@@ -270,12 +271,3 @@ class _TooManyConnections(asyncio.Protocol):
         )
         client.write(f"{head}Content-Length: {len(text)}\r\n\r\n{text}".encode())
         client.close()
-
-
-def _listen(host: str, port: int) -> socket.socket:
-    """Return a socket that listens at this address. Raises OSError."""
-    family, _, _, _, address = socket.getaddrinfo(
-        host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    )[0]
-    is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
-    return socket.create_server(address, family=family, backlog=MAX_CONNECTIONS, dualstack_ipv6=is_dual)
