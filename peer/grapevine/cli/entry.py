@@ -24,12 +24,13 @@ log = logging.getLogger("grapevine.run")
 
 def main() -> None:
     """Run the command that the user typed. An expected error ends it with a message on standard error and a documented exit code."""
+    app = _load_commands()
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # see grapevine/__main__.py
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # Without this, the garbage collector visits all objects of torch when the interpreter ends. That takes almost a second.
     atexit.register(gc.freeze)
     try:
-        _run()
+        _run(app)
     except SystemExit as end:
         # The interpreter would wait for the code of a task that still runs. `run` has closed everything, and has no code of the user
         # in this process, so it saves the time for unloading torch.
@@ -38,10 +39,10 @@ def main() -> None:
         raise
 
 
-def _run() -> None:
+def _run(app: typer.Typer) -> None:
     """Run the command, and raise SystemExit at its end. Only a bug raises another exception, whose traceback Python prints."""
     try:
-        _load_commands()()
+        app()
     except Fatal as fatal:
         _fail(fatal.code, fatal.sentence)
     except (ConfigError, TopologyError) as error:

@@ -37,7 +37,7 @@ class RunOptions(Protocol):
 class Options(BaseModel):
     """The options that exist only with one algorithm, topology, closing policy or partition. This base class has none."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, defer_build=True)
     #: Whether all peers together compute each batch.
     shares_batches: ClassVar[bool] = False
     #: The other defaults that this algorithm needs for options that every run has.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import weakref
 from contextlib import suppress
@@ -13,9 +14,9 @@ class RunQueue:
     def __init__(self) -> None:
         self._descriptor: int | None = None
         self._nanoseconds = 0
-        with suppress(OSError):
-            self._descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
-            weakref.finalize(self, os.close, self._descriptor).atexit = False
+        with suppress(OSError), io.FileIO("/proc/thread-self/schedstat") as file:  # `open` may be patched
+            self._descriptor = os.dup(file.fileno())
+            weakref.finalize(self, _close, self._descriptor, os.fstat(self._descriptor)).atexit = False
         self.take()
 
     def take(self) -> float:
@@ -27,6 +28,12 @@ class RunQueue:
             except (OSError, IndexError, ValueError):  # the thread has ended, or the script has closed the descriptor
                 self._descriptor = None
         return (self._nanoseconds - before) / 1e9
+
+
+def _close(descriptor: int, status: os.stat_result) -> None:
+    with suppress(OSError):
+        if os.path.samestat(os.fstat(descriptor), status):  # a forked process may have reused the number
+            os.close(descriptor)
 
 
 def waited_seconds() -> float:

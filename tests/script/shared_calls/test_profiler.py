@@ -20,15 +20,20 @@ from grapevine.script.shared_calls.profile.profiler import Profiler
 from grapevine.script.shared_calls.profile.sharding_spec import ARGUMENTS, UNCHECKED, ShardingSpec
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.profile.time_breakdown import TimeBreakdown, describe, seconds_by_category
+from grapevine.script.start_cost import StartCost
 from grapevine.system.loader_internals import fed_iterator
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """A clock. A test sets `waited` to the part of the current interval in which the script waited for a core."""
     clock = SimpleNamespace(now=0.0)
+    clock.take = lambda: vars(clock).pop("waited", 0.0)
     clock.monotonic = lambda: clock.now
     monkeypatch.setattr("grapevine.script.shared_calls.profile.profiler.time", clock)
-    monkeypatch.setattr("grapevine.script.shared_calls.profile.time_breakdown.time", clock)
+    for module in ("shared_calls.profile.time_breakdown", "start_cost"):
+        monkeypatch.setattr(f"grapevine.script.{module}.time", clock)
+        monkeypatch.setattr(f"grapevine.script.{module}.RunQueue", lambda: clock)
     return clock
 
 
@@ -305,6 +310,30 @@ def test_the_whole_command_counts_checks_waits_and_the_time_after_the_last_step(
     )
     gain.interrupt()
     assert gain.saved_seconds is None
+
+
+def test_a_single_machine_would_not_wait_for_a_core(clock: SimpleNamespace) -> None:
+    signature = signature_of(1, "Net")
+    gain = started(signature)
+    clock.now, clock.waited = 3.0, 1.0  # the script's own code
+    with gain.calling(signature, 100):
+        with gain.breakdown.on("shards"):
+            clock.now, clock.waited = 10.0, 2.0
+        gain.add_shard(signature, 0.5, 7.0)
+    gain.step()
+    assert gain.saved_seconds == pytest.approx(2 + 2 * 5 - 10)
+
+
+def test_the_startup_counts_each_second_that_grapevine_adds_once(clock: SimpleNamespace) -> None:
+    cost = StartCost()
+    cost.begin_script(1.0)
+    clock.now, clock.waited = 50.0, 2.0  # the script's own imports
+    with cost.counted(is_last=True), cost.counted():
+        clock.now, clock.waited = 54.0, 3.0
+    clock.waited = 8.0  # the engine counts this
+    with cost.counted():
+        pass
+    assert cost.seconds == 1 + 2 + 4
 
 
 @pytest.mark.parametrize("largest", ["whole 1", "whole 2"])
