@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+from multiprocessing import Pipe
+
 import pytest
 
 from grapevine.protocols.shared_calls.actions import ReplyToScript
 from grapevine.protocols.shared_calls.leader import LeaderOptions
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import START, LogEntry, PeerStatus, Position, ScriptRequest
+from grapevine.protocols.shared_calls.messages import (
+    START,
+    DaemonReply,
+    LogEntry,
+    PeerStatus,
+    Position,
+    ScriptRequest,
+    encode,
+    join,
+)
 from grapevine.protocols.shared_calls.replica import LogReplica
+from grapevine.script.shared_calls.link import DaemonLink
+from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 
 
 @pytest.mark.parametrize(("position", "may_skip"), [((), False), (START, False), ((2, 0), True)])
@@ -25,3 +38,13 @@ def test_a_machine_only_counts_on_one_that_is_ahead(position: Position, may_skip
     (reply,) = member.actions
     assert isinstance(reply, ReplyToScript)
     assert reply.view.may_skip == reply.view.can_follow == may_skip
+
+
+def test_an_all_reduce_does_not_stand_for_a_forward_pass_that_is_still_being_fetched() -> None:
+    gradients = LogEntry((5, 0, OUTPUTS_INDEX + 1), "gradients")
+    script, daemon = Pipe()
+    with script, daemon:
+        link = DaemonLink(script, lambda: None)
+        daemon.send_bytes(encode(DaemonReply(frontier=(4, 1), number=1, data=join([encode(gradients)]))))
+        link.ask(ScriptRequest((3, 0)))
+    assert (link.entry((5, 0)), link.entry(gradients.position)) == (None, gradients)

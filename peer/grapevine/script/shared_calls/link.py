@@ -29,6 +29,7 @@ from grapevine.protocols.shared_calls.messages import (
     join,
     split,
 )
+from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.system.own_process import print_notice
 
 #: The intervals at which a script reports to its daemon. The first applies before a replicated forward pass, and the second before
@@ -218,8 +219,12 @@ class DaemonLink:
             del self._entries[earlier]
         del self._positions[:first]
         at = bisect_left(self._positions, position)
-        is_inside = at < len(self._positions) and self._positions[at][: len(position)] == position
-        return self._entries[self._positions[at]] if is_inside else None
+        depth = len(position)
+        if at == len(self._positions) or (found := self._positions[at])[:depth] != position:
+            return None
+        # Beyond the frontier, the log has gaps: a peer that just connected can have a pass's all-reduce, but not its outputs.
+        is_after_gap = position > self.view.frontier and found[depth:] >= (OUTPUTS_INDEX + 1,)
+        return None if is_after_gap else self._entries[found]
 
     def vector(self, size: int, dtype: torch.dtype) -> Tensor:
         """Return a float32 or bfloat16 buffer of `size` elements for the next all-reduce, shared with the daemon. Raises OSError."""
