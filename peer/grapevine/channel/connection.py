@@ -5,6 +5,8 @@ A script connects to its daemon over the loopback interface. They authenticate e
 
 from __future__ import annotations
 
+import os
+import select
 import socket
 from multiprocessing.connection import Client, Connection
 from typing import Final, TypeAlias
@@ -17,6 +19,15 @@ from grapevine.wire.encoding import Encoding
 
 Message: TypeAlias = CommonMessage | BatchMessage | GossipMessage | ComputeGradient | GradientComputed
 ENCODING: Final = Encoding[Message](Message)
+
+
+class _PolledConnection(Connection):
+    """A connection that builds no selector for each `poll`, which runs several times in a step."""
+
+    def poll(self, timeout: float | None = 0.0) -> bool:
+        poller = select.poll()
+        poller.register(self.fileno(), select.POLLIN)
+        return bool(poller.poll(None if timeout is None else 1000 * max(timeout, 0.0)))
 
 
 def send(connection: Connection, message: Message) -> None:
@@ -33,7 +44,10 @@ def open_connection(address: tuple[str, int], key: bytes) -> Connection:
     """Connect to the daemon of this loop."""
     connection = Client(address, "AF_INET", authkey=key)
     set_no_delay(connection)
-    return connection
+    if not hasattr(select, "poll"):
+        return connection
+    with connection:
+        return _PolledConnection(os.dup(connection.fileno()))
 
 
 def set_no_delay(connection: Connection) -> None:

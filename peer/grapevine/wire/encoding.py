@@ -17,6 +17,7 @@ from typing import (
     Final,
     Generic,
     Literal,
+    NoReturn,
     TypeAlias,
     TypeVar,
     Union,
@@ -26,17 +27,21 @@ from typing import (
 )
 
 
+def _reject() -> NoReturn:
+    raise ValueError("invalid message")
+
+
 def valid(value: Any, is_valid: object) -> Any:
-    if not is_valid:
-        raise ValueError("invalid message")
-    return value
+    return value if is_valid else _reject()
 
 
 MAX_NUMBER: Final = (1 << 53) - 1
 
 # The id of a step, term, batch or peer; -1 for none. The function in an `Annotated` type validates and converts the decoded value.
-Number: TypeAlias = Annotated[int, lambda value: valid(value, type(value) is int and -1 <= value <= MAX_NUMBER)]
-Amount: TypeAlias = Annotated[float, lambda value: float(valid(value, 0 <= value < math.inf))]
+Number: TypeAlias = Annotated[
+    int, lambda value: value if type(value) is int and -1 <= value <= MAX_NUMBER else _reject()
+]
+Amount: TypeAlias = Annotated[float, lambda value: float(value) if 0 <= value < math.inf else _reject()]
 #: A bit mask of any length, for fields named `present`. JSON limits the length of numbers, so it is encoded as a hexadecimal string.
 Bits: TypeAlias = Annotated[int, lambda text: int(valid(text, "-" not in text), 16)]
 
@@ -76,7 +81,7 @@ def _reader(kind: Any) -> Callable[[Any], Any]:
     if origin is Annotated:
         return arguments[1]  # type: ignore[no-any-return]
     if origin is Literal:
-        return lambda value: valid(value, value in arguments)
+        return lambda value: value if value in arguments else _reject()
     if origin in (Union, UnionType):  # only `X | None` is supported
         read = _reader(arguments[0])
         return lambda value: None if value is None else read(value)
@@ -88,6 +93,6 @@ def _reader(kind: Any) -> Callable[[Any], Any]:
         return lambda value: origin(map(read, value))
     if origin is tuple or issubclass(kind, tuple):
         readers = [*map(_reader, arguments or get_type_hints(kind, include_extras=True).values())]
-        made = origin or kind
-        return lambda value: tuple.__new__(made, map(call, readers, valid(value, len(value) == len(readers))))
-    return float if kind is float else lambda value: valid(value, type(value) is kind)
+        made, size = origin or kind, len(readers)
+        return lambda value: tuple.__new__(made, map(call, readers, value)) if len(value) == size else _reject()
+    return float if kind is float else lambda value: value if type(value) is kind else _reject()

@@ -521,6 +521,8 @@ class Communicator:
             own = contribute(shards._replace(shard_sizes=request.shard_sizes, shards=request.shards))
             self._send(own._replace(seconds=seconds + time.monotonic() - began))
             answers = self._await_exchange(waits_for)
+            if not answers:
+                break
             replicate = next((each for each in answers if isinstance(each, Replicate)), None)
             if replicate is not None:
                 return replicate

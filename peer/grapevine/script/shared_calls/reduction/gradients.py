@@ -201,14 +201,18 @@ class PendingGradients:
                 self._lacks_own = bool(self._passes)
                 raise
             launching = time.monotonic() - launched_at
-            if backward.parameters:
-                self.add(backward)
-                self._has_streamed = is_overlapped
-            is_reduced = (
-                layout is not None
-                and opened is not None
-                and self._streaming.finish(opened, layout, self.own, lambda: stopwatch.seconds() - launching)
-            )
+            is_reduced = False
+            try:
+                if layout is not None and opened is not None:
+                    is_reduced = self._streaming.finish(
+                        opened, layout, self.own, lambda: stopwatch.seconds() - launching
+                    )
+            finally:
+                if is_reduced:  # accesses to `.grad` need not be intercepted
+                    self._passes = passes
+                elif backward.parameters:
+                    self.add(backward)
+                    self._has_streamed = is_overlapped
             if device.type != "cpu":
                 self._wait_for_device(stopwatch, None if is_overlapped else layout, device)
             seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, GradientBuckets) else 0.0)

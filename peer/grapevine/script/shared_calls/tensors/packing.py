@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import copy
 import json
+import marshal
 import math
 from collections.abc import Collection, Sequence
 from functools import lru_cache
@@ -142,7 +142,7 @@ def unpack(data: bytes) -> tuple[list[PackedResult], Any]:
             results.append(PackedResult(*each[:-1], value))
     except (TypeError, AttributeError, RuntimeError, RecursionError):
         raise ValueError("invalid results") from None
-    return results, copy.deepcopy(extra) if isinstance(extra, list) else extra
+    return results, marshal.loads(marshal.dumps(extra))  # a fast deep copy, because the header is cached
 
 
 def _read_header(header: bytes) -> tuple[list[PackedResult], Any]:
