@@ -30,9 +30,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now=0.0)
     clock.take = lambda: vars(clock).pop("waited", 0.0)
     clock.monotonic = lambda: clock.now
-    monkeypatch.setattr("grapevine.script.shared_calls.profile.profiler.time", clock)
+    monkeypatch.setattr("grapevine.script.local_time.time", clock)
+    monkeypatch.setattr("grapevine.script.start_cost.time", clock)
     for module in ("shared_calls.profile.time_breakdown", "start_cost"):
-        monkeypatch.setattr(f"grapevine.script.{module}.time", clock)
         monkeypatch.setattr(f"grapevine.script.{module}.RunQueue", lambda: clock)
     return clock
 
@@ -96,7 +96,6 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
         communicator.link.view = DaemonReply(busy=longest)
         return []
 
-    monkeypatch.setattr("grapevine.script.shared_calls.communicator.time", clock)
     communicator = Communicator(Mock(), 0)
     monkeypatch.setattr(communicator.link, "answers", ask)
     clock.now += 2
@@ -213,7 +212,6 @@ def test_the_time_in_a_loader_is_measured(clock: SimpleNamespace, monkeypatch: p
         clock.now += 2
         return samples
 
-    monkeypatch.setattr("grapevine.script.shared_calls.loading.feed.time", clock)
     loader, skipping = DataLoader([1], collate_fn=collate), Mock(is_behind=False)  # type: ignore[arg-type,var-annotated]
     next(fed_iterator(loader, BatchFeed(loader, LoaderHistory("", "", 0), lambda: skipping, None)))
     skipping.communicator.profiler.add.assert_called_once_with("loader", 2)

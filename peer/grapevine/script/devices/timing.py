@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from grapevine.script import local_time
 from grapevine.training.devices import accelerators_of, has_streams, synchronize
 
 
@@ -18,7 +18,7 @@ class Stopwatch:
 
     def __init__(self, device: torch.device) -> None:
         self._device, self._events = device, list[Any]()
-        self._began_at = self._ended_at = time.monotonic()
+        self._began_at = self._ended_at = local_time.monotonic()
         if device.type != "cpu" and has_streams(device):
             self._mark()
 
@@ -32,7 +32,7 @@ class Stopwatch:
             self._mark()
         elif self._device.type != "cpu":
             synchronize(self._device)
-        self._ended_at = time.monotonic()
+        self._ended_at = local_time.monotonic()
 
     def delay(self) -> float:
         """Return how long the device still ran earlier work. This needs a synchronization right before `stop`."""
@@ -62,9 +62,9 @@ class CopyTime:
         """Time a `with` block. First synchronize the devices of the `computed` tensors, so that their earlier work is excluded."""
         for device in accelerators_of(computed):
             synchronize(device)
-        began = time.monotonic()
+        began = local_time.monotonic()
         yield
-        self._seconds += time.monotonic() - began
+        self._seconds += local_time.monotonic() - began
 
     def take(self) -> float:
         """Return the seconds since the last call."""

@@ -31,6 +31,7 @@ from grapevine.protocols.shared_calls.shared_values import (
     unpack_jobs,
     unpack_seconds,
 )
+from grapevine.script import local_time
 from grapevine.script.patching import patched
 from grapevine.script.recovery.clock_sites import CLOCKS, decides, may_start_limit, schedules
 from grapevine.script.recovery.job_start import JobStart
@@ -87,6 +88,7 @@ class CommonClock:
     def active(self) -> Iterator[None]:
         """Replace the clocks of the modules `time` and `timeit` inside a `with` block."""
         with ExitStack() as patches:
+            patches.enter_context(local_time.ignoring_patches())
             for name in CLOCKS:
                 patches.enter_context(patched(time, name, lambda local: _PatchedClock(local, self)))
             patches.enter_context(patched(timeit, "default_timer", lambda _: time.perf_counter))

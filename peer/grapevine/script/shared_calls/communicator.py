@@ -49,6 +49,7 @@ from grapevine.protocols.shared_calls.messages import (
     encode,
     join,
 )
+from grapevine.script import local_time
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.all_reduce_request import RATIO_SEPARATOR, AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.drift import DriftDetector
@@ -130,7 +131,7 @@ class Communicator:
         self.depth = 0  # the number of open `inside` blocks
         self._mismatches = MismatchPolicy(slot, self.drift, adopts=adopts)
         self._fingerprint_sent_at = -math.inf
-        self.last_exchange_at = time.monotonic()  # when the last exchange ended
+        self.last_exchange_at = local_time.monotonic()  # when the last exchange ended
 
     @property
     def budget(self) -> TimeBudget:
@@ -225,7 +226,7 @@ class Communicator:
         return answers
 
     def _send(self, shards: ShardReport) -> None:
-        shards = shards._replace(busy=max(time.monotonic() - self.last_exchange_at, 0.0))
+        shards = shards._replace(busy=max(local_time.monotonic() - self.last_exchange_at, 0.0))
         if not (self.is_up_to_date and self.link.send_in_lease(shards, self.profiler.reported_at)):
             self.link.send(self._request(shards.position), shards)
 
@@ -236,13 +237,13 @@ class Communicator:
         peer's. That needs no synchronized clocks.
         """
         breakdown = self.profiler.breakdown
-        busy = max(time.monotonic() - self.last_exchange_at, 0.0)
+        busy = max(local_time.monotonic() - self.last_exchange_at, 0.0)
         with breakdown.on(f"link {what}"):
             answers = self._answers()
             longest = self.link.view.busy
             is_late = longest is None or any(isinstance(each, ComputeShards | Replicate) for each in answers)
             breakdown.divert("waiting", math.inf if is_late else (longest or 0.0) - busy)
-        self.last_exchange_at = time.monotonic()
+        self.last_exchange_at = local_time.monotonic()
         return answers
 
     def lookup(
@@ -285,10 +286,10 @@ class Communicator:
 
     def wait_for(self, position: Position) -> LogEntry | None:
         """Wait for another peer to compute a forward pass for which this peer lacks memory. Return its entry, or None if none does."""
-        deadline = time.monotonic() + OUT_OF_MEMORY_WAIT_SECONDS
+        deadline = local_time.monotonic() + OUT_OF_MEMORY_WAIT_SECONDS
         self.status = self.status._replace(lacks_memory=True)
         try:
-            while not self._has_received(position) and self.link.view.can_compute and time.monotonic() < deadline:
+            while not self._has_received(position) and self.link.view.can_compute and local_time.monotonic() < deadline:
                 with self.profiler.breakdown.on("waiting"):
                     time.sleep(REPORT_SECONDS)
                 self.ask("entry", position)
@@ -313,9 +314,9 @@ class Communicator:
         if self.is_up_to_date and self.link.is_open:
             gap = self.profiler.gap()
             self.link.outbox.append(lambda: encode(entry._replace(gap=gap, data=data() if data else entry.data)))
-            is_comparison_due = time.monotonic() > self._fingerprint_sent_at + COMPARISON_SECONDS
+            is_comparison_due = local_time.monotonic() > self._fingerprint_sent_at + COMPARISON_SECONDS
             if entry.fingerprint and not self.drift.has_replicated_call and is_comparison_due:
-                self._fingerprint_sent_at = time.monotonic()
+                self._fingerprint_sent_at = local_time.monotonic()
                 self.link.outbox.append(encode(FingerprintReport(entry.position, entry.fingerprint)))
 
     def begin(self, fingerprint: Fingerprint, name: str) -> None:
@@ -323,7 +324,7 @@ class Communicator:
         entry = self.lookup(START)
         if self.is_open(START):
             self.ask("", START, ShardReport(START, name, fingerprint))
-            self.last_exchange_at = time.monotonic()
+            self.last_exchange_at = local_time.monotonic()
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
             if self.link.view.can_resume:
@@ -517,9 +518,9 @@ class Communicator:
                 {owner: request.shard_sizes[owner] for owner in set(request.shards) - computed}
             )
             computed.update(request.shards)
-            began = time.monotonic()
+            began = local_time.monotonic()
             own = contribute(shards._replace(shard_sizes=request.shard_sizes, shards=request.shards))
-            self._send(own._replace(seconds=seconds + time.monotonic() - began))
+            self._send(own._replace(seconds=seconds + local_time.monotonic() - began))
             answers = self._await_exchange(waits_for)
             if not answers:
                 break

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 import weakref
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import repeat
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
 from torch.utils.data import DataLoader
 
+from grapevine.script import local_time
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import start_fetch
 from grapevine.script.global_hooks import (
@@ -279,7 +280,7 @@ class TorchHooks:
         with suppress(OpaqueValue):
             arguments = flatten_tree(given)
         leaves = [] if arguments is None else arguments.leaves
-        if any(isinstance(leaf, LazyResult) for leaf in leaves):
+        if any(map(isinstance, leaves, repeat(LazyResult))):
             args, options = given = tree_map_only(LazyResult, LazyResult.materialize, given)
             arguments = flatten_tree(given)
         is_training = torch.is_grad_enabled() and (
@@ -437,7 +438,7 @@ class TorchHooks:
             self._unread.before_step(parameters_of(optimizer))
             self._forget_steps_without_optimizer()
             fast_forward.before_step(optimizer)
-            self._step_began_at = time.monotonic()
+            self._step_began_at = local_time.monotonic()
             if not communicator.is_up_to_date:
                 return self._updates.before_step(optimizer, args, options)
             communicator.profiler.breakdown.enter("optimizer")
@@ -450,7 +451,7 @@ class TorchHooks:
             self._updates.after_step()
             is_sharding = bool(communicator.link.view.plan.throughputs)
             if is_sharding and not all(each.is_cpu for each in optimizer.param_groups[0]["params"][:1]):
-                communicator.profiler.add("launching", time.monotonic() - self._step_began_at)
+                communicator.profiler.add("launching", local_time.monotonic() - self._step_began_at)
             if communicator.is_up_to_date:
                 communicator.profiler.breakdown.enter("script")
             self._forget_steps_without_optimizer()
@@ -504,7 +505,7 @@ class TorchHooks:
         queued = 0.0
         account = max(map(replicated_account, profiler.replicated_forward_seconds), key=before.__getitem__)
         is_queued = type(loss) is Tensor and has_streams(loss.device)
-        began = time.monotonic()
+        began = local_time.monotonic()
         stopwatch = Stopwatch(loss.device) if is_queued else None
         with profiler.breakdown.on(account):
             yield
@@ -516,7 +517,7 @@ class TorchHooks:
                 if last_stopwatch.has_ended():
                     queued = max(last_stopwatch.seconds() - host_seconds, 0.0)
                     profiler.breakdown.queue(account, queued)
-            self._last_pass = stopwatch, time.monotonic() - began
+            self._last_pass = stopwatch, local_time.monotonic() - began
         profiler.add_replicated_backward(profiler.breakdown.read()[account] - before[account] + queued)
 
     def _wrap_backward(self, backward: Method) -> Method:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +28,7 @@ from grapevine.protocols.shared_calls.messages import (
     join,
     split,
 )
+from grapevine.script import local_time
 from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.system.own_process import print_notice
 
@@ -87,7 +87,7 @@ class DaemonLink:
     def is_due(self, *, will_exchange: bool) -> bool:
         """Return whether a status report to the daemon is due. An exchange includes one, so `will_exchange` extends the interval."""
         is_rare = will_exchange or self.view.can_resume
-        return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if is_rare else REPORT_SECONDS)
+        return local_time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if is_rare else REPORT_SECONDS)
 
     def ask(self, ask: ScriptRequest, *messages: Message) -> list[Message]:
         """Send a request with these messages, and wait for the reply. Return the answers to them."""
@@ -115,7 +115,7 @@ class DaemonLink:
 
     def send_in_lease(self, report: ShardReport, renewed_at: float) -> bool:
         """Send a report without a request, if there is a lease and no renewal is due. Return whether it was sent."""
-        now = time.monotonic()
+        now = local_time.monotonic()
         interval = min(max((now - self._leased_at) / 2, MIN_RENEWAL_SECONDS), MAX_RENEWAL_SECONDS)
         if now >= renewed_at + interval or self._new_file or not (self.view.has_lease and self.is_idle):
             return False
@@ -153,7 +153,7 @@ class DaemonLink:
             self._on_lost()
             return []
         self.view = view
-        self._replied_at = time.monotonic()
+        self._replied_at = local_time.monotonic()
         if not view.has_lease:
             self._leased_at = self._replied_at
         self.has_stream = view.role not in ("", "group")

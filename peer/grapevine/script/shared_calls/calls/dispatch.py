@@ -5,7 +5,6 @@ The replicated log holds the outputs of earlier passes, so a peer that is behind
 
 from __future__ import annotations
 
-import time
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from torch import Tensor
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import LogEntry, Position, Replicate, ShardReport, ShardSizes, join
 from grapevine.protocols.shared_calls.planning import shard_sizes_for
+from grapevine.script import local_time
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.shared_calls.calls.logged import log
 from grapevine.script.shared_calls.communicator import Communicator
@@ -214,12 +214,12 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
         return _log(call, (*position, OUTPUTS_INDEX), result)
     with breakdown.on(breakdown.phase):
         call.wait_for_device()
-    began = time.monotonic()
+    began = local_time.monotonic()
     call.num_computing = call.rows
     with communicator.inside(account), call.unhooked:
         result, data = call.run_replicated() if call.is_pure else (call.run_unchanged(), None)
         call.wait_for_device()
-    seconds = time.monotonic() - began
+    seconds = local_time.monotonic() - began
     signature.replicated_seconds += seconds
     if call.is_training:
         communicator.profiler.replicated_forward_seconds[signature] += seconds

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import os
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -22,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from grapevine.script import local_time
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.loading.dataset_state import STREAM
 from grapevine.script.shared_calls.loading.fetching import BatchRequest, LoadedBatch, load, state_of
@@ -146,10 +146,10 @@ class BatchFeed:
     @contextmanager
     def timed(self) -> Iterator[None]:
         """Count a `with` block as time spent waiting for the DataLoader."""
-        began = time.monotonic()
+        began = local_time.monotonic()
         yield
         if (skipping := self._skipping()) is not None:
-            skipping.communicator.profiler.add("loader", time.monotonic() - began)
+            skipping.communicator.profiler.add("loader", local_time.monotonic() - began)
 
     # without workers
 
@@ -249,12 +249,12 @@ class BatchFeed:
         return result.batch
 
     def _deadline(self) -> float:
-        return time.monotonic() + WAIT_SECONDS + WAIT_FACTOR * self._last_seconds
+        return local_time.monotonic() + WAIT_SECONDS + WAIT_FACTOR * self._last_seconds
 
     def _receive(self, ticket: BatchId, deadline: float) -> LoadedBatch | None:
         """Return a batch of the host's first peer, pinned if the loader asks for that. Return None if it does not arrive."""
         assert self._host is not None
-        loaded: LoadedBatch | None = self._host.take(ticket, deadline - time.monotonic())
+        loaded: LoadedBatch | None = self._host.take(ticket, deadline - local_time.monotonic())
         return loaded if loaded is None or self._pin is None else loaded._replace(batch=self._pin(loaded.batch))
 
     def _pin_ahead(self, task: _Task) -> None:

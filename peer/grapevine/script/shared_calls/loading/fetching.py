@@ -7,13 +7,13 @@ generators and the position of a streaming dataset as if it had loaded the batch
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from grapevine.script import local_time
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.loading.dataset_state import STREAM, DatasetState
 from grapevine.script.shared_calls.loading.host_batches import BatchDestination, publish
@@ -93,14 +93,14 @@ def state_of(fetcher: Any) -> DatasetState:
 def load(fetcher: Any, request: BatchRequest) -> LoadedBatch:
     """Load a batch. Raises the exceptions of the dataset."""
     if not (request.is_described or request.changes):
-        began = time.monotonic()
-        return LoadedBatch(fetcher.fetch(request.indices), time.monotonic() - began)
+        began = local_time.monotonic()
+        return LoadedBatch(fetcher.fetch(request.indices), local_time.monotonic() - began)
     state = state_of(fetcher)
     with _continued_stream(fetcher, request.changes.get(STREAM)):
         state.restore(request.changes)
         before = state.snapshot()
-        began = time.monotonic()
-        loaded = LoadedBatch(fetcher.fetch(request.indices), time.monotonic() - began)
+        began = local_time.monotonic()
+        loaded = LoadedBatch(fetcher.fetch(request.indices), local_time.monotonic() - began)
     loaded = _describe(fetcher, loaded, *state.changes_since(before))
     if request.destination is not None and loaded.changes:
         publish(loaded, request.destination)

@@ -152,7 +152,7 @@ class BatchSkipper:
         self._logged = None
         if self.communicator.position[0] < 3 and self.is_behind:
             self._has_started_late = True
-        if self.communicator.is_up_to_date:
+        if self.communicator.is_up_to_date and self._skipped_after is not None:
             self._patches.close()
 
     def find(self, history: LoaderHistory, key: int) -> LoadedBatch | None:

@@ -7,7 +7,6 @@ are subtracted, and the time of this peer's shards is extrapolated to full batch
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from typing import Final, TypeAlias
 from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
 from grapevine.protocols.shared_calls.messages import CallCost, DaemonReply, Obstacle, ScriptTotals, StepCost
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
+from grapevine.script import local_time
 from grapevine.script.shared_calls.profile.advice import (
     FIRST_CALLS,
     FIXES,
@@ -72,7 +72,7 @@ class Profiler:
         self.min_batch_norm = 1
         self.num_local = 1
         self.breakdown = TimeBreakdown()
-        self.timer = StepTimer(TimeBudget(time.monotonic()))
+        self.timer = StepTimer(TimeBudget(local_time.monotonic()))
         self.bypass = BypassPolicy()
         self.replicated_forward_seconds = defaultdict[CallSignature, float](float)
         self._backward = 0.0  # the seconds of the replicated backward passes in this step
@@ -92,7 +92,7 @@ class Profiler:
         self._samples = 0  # the training samples that this peer computed
         self._counted = 0.0  # the compute seconds since `begin` that were already reported
         self._began_at: float | None = None
-        self._logged_at = self._reported_at = time.monotonic()
+        self._logged_at = self._reported_at = local_time.monotonic()
         self._advise_at = math.inf  # when to print advice; inf: never, NaN: not scheduled yet
         self._first_step = 0  # the measurement begins again after a fast-forward
 
@@ -100,7 +100,7 @@ class Profiler:
 
     def begin(self) -> None:
         """Start measuring, or restart after a fast-forward."""
-        self._began_at = self._logged_at = time.monotonic()
+        self._began_at = self._logged_at = local_time.monotonic()
         self.breakdown.enter("script")
         self._first_step = self.steps
         self._before = self.breakdown.read()
@@ -143,7 +143,7 @@ class Profiler:
     @contextmanager
     def calling(self, signature: CallSignature, work: int) -> Iterator[None]:
         """Time a `with` block as one forward pass of this call signature, with `work` input elements."""
-        began = time.monotonic()
+        began = local_time.monotonic()
         enclosing = self._open_calls
         if enclosing:
             signature.outer = next(
@@ -164,7 +164,7 @@ class Profiler:
             elif not enclosing:
                 self._sums["evaluations"] += 1
                 if signature.sharding_spec is not None and not signature.sharding_spec.obstacle:
-                    self._sums["evaluation"] += time.monotonic() - began
+                    self._sums["evaluation"] += local_time.monotonic() - began
 
     def add_sharded(self, signature: CallSignature) -> None:
         """Record that a forward pass was sharded. Occasional evaluations are not counted."""
@@ -234,7 +234,7 @@ class Profiler:
     def gap(self) -> float:
         """Return the seconds since the previous entry of the replicated log, and start timing the next interval."""
         before = self._logged_at
-        self._logged_at = time.monotonic()
+        self._logged_at = local_time.monotonic()
         return self._logged_at - before
 
     def step(self) -> None:
@@ -242,7 +242,7 @@ class Profiler:
         self.replicated_forward_seconds.clear()
         self._backward = 0.0
         if self._began_at is not None:
-            seconds = time.monotonic() - self._began_at - self._sums["all"]
+            seconds = local_time.monotonic() - self._began_at - self._sums["all"]
             self._sums["all"] += seconds
             self._sums["steps"] += 1
             is_peer_missing = self._view.num_machines < self.num_machines
@@ -289,7 +289,7 @@ class Profiler:
     def handle_reply(self, view: DaemonReply) -> None:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""
         self._view = view
-        now = time.monotonic()
+        now = local_time.monotonic()
         self._sums["replies with company"] += 1 if view.plan.is_worth_sharding else 0
         self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
@@ -323,9 +323,9 @@ class Profiler:
             1 < signature.costs.num_calls < FIRST_CALLS and signature.replicated_seconds > COSTS_SECONDS / 10
             for signature in self.signatures
         )
-        if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
+        if local_time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
             return None, self._totals
-        self._reported_at = time.monotonic()
+        self._reported_at = local_time.monotonic()
         shardable = [
             signature
             for signature in self.signatures
@@ -396,7 +396,7 @@ class Profiler:
         if self._began_at is None or accounts["fast_forward"] or self.num_machines == 1:
             return None
         sums = self._sums | _increase(self._before, accounts)
-        sums["all"] = time.monotonic() - self._began_at
+        sums["all"] = local_time.monotonic() - self._began_at
         earlier = seconds_by_category(self._before)
         waited = seconds_by_category(self.breakdown.contention)
         excess = sum(seconds for name, seconds in waited.items() if name not in CLUSTER_CATEGORIES)

@@ -7,12 +7,12 @@ to shard or to replicate. "Work" is the number of input elements of a forward pa
 from __future__ import annotations
 
 import math
-import time
 from collections import defaultdict, deque
 from typing import Final
 
 from grapevine.balancing.medians import median
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, CallCost, Obstacle
+from grapevine.script import local_time
 from grapevine.script.shared_calls.profile.call_timer import CallTimer
 from grapevine.script.shared_calls.profile.recheck_policy import RecheckPolicy
 from grapevine.script.shared_calls.profile.sharding_spec import (
@@ -89,7 +89,7 @@ class CallStatistics:
 
     def add_shard(self, work: float, seconds: float) -> None:
         """Record the duration of a forward pass on this peer's shard."""
-        now = time.monotonic()
+        now = local_time.monotonic()
         if now > self._shard_at + REMEASURE_SECONDS:
             self._shard_rates.clear()
         self._shard_rates.append(work / max(seconds, 1e-7))
@@ -109,7 +109,7 @@ class CallStatistics:
         """The median recent rate on shards. It is 0 until three are measured, because a new input shape is slow at first."""
         if len(self._shard_rates) < 3:
             return 0.0
-        idle_periods = (time.monotonic() - self._shard_at) // REMEASURE_SECONDS
+        idle_periods = (local_time.monotonic() - self._shard_at) // REMEASURE_SECONDS
         return median(self._shard_rates) * 2 ** min(idle_periods, 10)
 
     @property

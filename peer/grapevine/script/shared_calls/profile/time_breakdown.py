@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -11,6 +10,7 @@ from functools import lru_cache
 from typing import Final
 
 from grapevine.members.script_status import TIME_PARTS
+from grapevine.script import local_time
 from grapevine.system.run_queue import RunQueue
 
 #: The run-queue wait costs a system call, so it is read only after an interval of at least this many seconds.
@@ -34,7 +34,7 @@ class TimeBreakdown:
         self._run_queue = RunQueue()
         self._account = ""  # of the innermost `on` block
         self._extra_accounts: defaultdict[str, float] | None = None
-        self._charged_until = time.monotonic()
+        self._charged_until = local_time.monotonic()
         self._queued = "script", 0.0
 
     def backdate(self, began_at: float) -> None:
@@ -71,7 +71,7 @@ class TimeBreakdown:
 
     def _charge_elapsed(self, account: str = "", until: float = math.inf) -> None:
         """Charge the time since the last update, but at most up to `until`. The default is the current account."""
-        now = time.monotonic()
+        now = local_time.monotonic()
         now = until if until < now else now
         seconds = now - self._charged_until
         self._charged_until = now

@@ -218,7 +218,7 @@ class TensorReadLog(ReadRecorder):
                 for key, texts in self._values.items()
             }
             parts = self._lines, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
-            data = join([join(json.dumps(each).encode() for each in parts)])
+            data = join([join([json.dumps(each).encode() if each else b"{}" for each in parts])])
             self._communicator.record(LogEntry(self._communicator.positions.reads, READS, data=data))
         self._lines.clear()
         self._values = {}

@@ -10,7 +10,6 @@ an all-reduce in progress, not a CUDA stream.
 from __future__ import annotations
 
 import math
-import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import FAILED, Role
+from grapevine.script import local_time
 from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.all_reduce_request import StreamedAllReduce
 from grapevine.script.shared_calls.link import DaemonLink
@@ -143,7 +143,7 @@ class GradientBuckets:
     def _send_complete_buckets(self, parameter: Tensor) -> None:
         """Mark a parameter's gradient as ready, and send the buckets that are complete."""
         layout = self._layout
-        began = time.monotonic()
+        began = local_time.monotonic()
         self._accumulated.append(parameter)
         self._collect_gradients()
         stop = len([*takewhile(self._ready.__contains__, layout.ids)])
@@ -153,7 +153,7 @@ class GradientBuckets:
                 self._send(layout.stops[stop - 1])
                 self._advance_pipeline(waits=False)
         if self._flat.is_cpu:
-            self.hook_seconds += time.monotonic() - began
+            self.hook_seconds += local_time.monotonic() - began
 
     # the stages
 
@@ -223,7 +223,8 @@ class GradientBuckets:
             False if the all-reduce failed or its result is not finite.
         """
         layout = self._layout
-        self._collect_gradients()
+        if self._accumulated:
+            self._collect_gradients()
         with self._guarded():
             if not self._has_failed:
                 self._flatten(gradients, len(layout.parameters))

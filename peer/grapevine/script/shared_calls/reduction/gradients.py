@@ -11,7 +11,6 @@ wrong prediction costs one extra all-reduce.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache
@@ -23,6 +22,7 @@ from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS, STREAMED_BYTES, ShardSizes
+from grapevine.script import local_time
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import start_fetch, upload
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
@@ -188,7 +188,7 @@ class PendingGradients:
                     layout, self._describe_all_reduce(passes, layout, self._seconds + self._last_seconds)
                 )
             stopwatch = Stopwatch(device)
-            launched_at = time.monotonic()
+            launched_at = local_time.monotonic()
             try:
                 with (
                     opened.watching() if isinstance(opened, GradientBuckets) else nullcontext(),
@@ -200,7 +200,7 @@ class PendingGradients:
                 self.own.clear()
                 self._lacks_own = bool(self._passes)
                 raise
-            launching = time.monotonic() - launched_at
+            launching = local_time.monotonic() - launched_at
             is_reduced = False
             try:
                 if layout is not None and opened is not None:
@@ -352,11 +352,11 @@ class PendingGradients:
             queued = max(stopwatch.seconds() - counted, 0.0)
             self._communicator.profiler.add("uploading", queued)
             self._communicator.profiler.breakdown.queue("sharing upload", queued)
-        began = time.monotonic()
+        began = local_time.monotonic()
         stopwatch = Stopwatch(device)
         vector = upload(vector, device)
         stopwatch.stop()
-        self._last_upload = stopwatch, time.monotonic() - began
+        self._last_upload = stopwatch, local_time.monotonic() - began
         return vector
 
     def _make_compute(self, passes: Sequence[BackwardPass]) -> Callable[[Sequence[int]], None]:

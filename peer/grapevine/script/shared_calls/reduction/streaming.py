@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import GroupPlan, Role
+from grapevine.script import local_time
 from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest, StreamedAllReduce
 from grapevine.script.shared_calls.communicator import Communicator
@@ -151,7 +151,7 @@ class GradientStreamer:
             with opened.abort_on_error(), self._communicator.profiler.breakdown.on("link gradients"):
                 is_reduced = opened.finish(gradients)
                 self._communicator.profiler.breakdown.divert("shards", queued())
-        self._communicator.last_exchange_at = time.monotonic()
+        self._communicator.last_exchange_at = local_time.monotonic()
         if opened.sent_stale_gradient:
             self._may_overlap = False
         return is_reduced

@@ -45,8 +45,8 @@ def start_fingerprint(
     """Launch the kernels of `fingerprint`, and return a function that waits for its result."""
     with torch.no_grad(), as_plain_tensors():
         inputs = _evenly_spaced(_dense(inputs))
-        trained = _evenly_spaced([each for each in parameters if each.requires_grad] or list(parameters))
-        samples = _few_elements(_dense(trained))
+        trained = [each for each in parameters if each.requires_grad] or list(parameters)
+        samples = _few_elements(_dense(_evenly_spaced(trained))) if trained else []
         is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
         build = partial(_from_values, settings, len(samples), HALF_TOLERANCE if is_half else TOLERANCE)
         return start_fetch([*samples, *chain.from_iterable(map(_sums, inputs))], build)

@@ -6,6 +6,7 @@ import copy
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import is_dataclass
+from operator import is_not
 from typing import Any, Final, NamedTuple
 
 from torch import Tensor
@@ -197,5 +198,5 @@ def has_changed(given: FlatTree, arguments: Any) -> bool:
         return True
     if now.shape != given.shape or now.metadata.keys() != given.metadata.keys():
         return True
-    is_replaced = any(a is not b for a, b in zip(now.leaves, given.leaves, strict=False))
+    is_replaced = any(map(is_not, now.leaves, given.leaves))
     return is_replaced or not all(each.equals(given.metadata[place]) for place, each in now.metadata.items())

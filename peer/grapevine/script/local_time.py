@@ -1,0 +1,20 @@
+"""The clock for the dozens of timings in each step. It avoids the patch of `time.monotonic`, which inspects each caller."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+monotonic: Callable[[], float] = lambda: time.monotonic()  # noqa: E731
+
+
+@contextmanager
+def ignoring_patches() -> Iterator[None]:
+    """Keep using the current `time.monotonic` inside a `with` block."""
+    global monotonic
+    before, monotonic = monotonic, time.monotonic
+    try:
+        yield
+    finally:
+        monotonic = before
