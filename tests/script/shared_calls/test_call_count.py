@@ -1,0 +1,35 @@
+"""Bounds the Python overhead of a sharded step by its function calls, which do not depend on the load of the machine."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.script.machines import Start
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SCRIPT = str(Path(__file__).parents[1] / "scripts" / "counted_calls.py")
+#: By the number of blocks. With 50, the model has as many modules and parameter tensors as BERT-base, and its gradients are streamed.
+#: The limits leave about 5% for other versions of Python and torch.
+MAX_EXTRA_CALLS = {2: 2800, 50: 3150}
+#: On a busy machine, the peers may get no lease. Each exchange is then a request with a status report.
+MAX_CALLS_PER_REQUEST = 800
+
+
+def cheapest_step(output: str, depth: int, kind: str) -> tuple[int, int]:
+    """Return the number of requests and of calls in the cheapest step. Others include a check or the renewal of a lease."""
+    steps = re.findall(rf"depth {depth} {kind}: (\d+) requests, (\d+) calls", output)
+    assert len(steps) >= 3, output
+    return min((int(requests), int(calls)) for requests, calls in steps)
+
+
+def test_a_steady_step_adds_few_function_calls(machine: Start) -> None:
+    words = SCRIPT, *map(str, MAX_EXTRA_CALLS)
+    plain = machine(*words)
+    cluster = machine("run", "--metrics-port", "-1", "--local", "2", *words).finish()
+    alone = plain.finish()
+    for depth, limit in MAX_EXTRA_CALLS.items():
+        num_requests, num_calls = cheapest_step(cluster, depth, "sharded")
+        extra = num_calls - cheapest_step(alone, depth, "full")[1]
+        assert extra <= limit + MAX_CALLS_PER_REQUEST * num_requests, cluster
