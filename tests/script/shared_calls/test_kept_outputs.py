@@ -76,12 +76,12 @@ def test_an_attribute_is_an_output_if_it_is_only_overwritten(habit: str, action:
 LOOP = """
 import dataclasses, torch
 
-Output = dataclasses.make_dataclass("Output", ["z", "loss"])
+Output = dataclasses.make_dataclass("Output", ["z", "loss", "cache"])
 
 class Model(torch.nn.Linear):
     def forward(self, x, wrap=""):
         z = super().forward(x)
-        return (z, z.mean()) if wrap == "tuple" else Output(z=z, loss=z.mean()) if wrap else z
+        return (z, z.mean()) if wrap == "tuple" else Output(z=z, loss=z.mean(), cache=[2 * z]) if wrap else z
 
 def train(seen):
     torch.manual_seed(0)
@@ -105,6 +105,7 @@ PLAIN = "out = model(x); loss = out.mean(1).sum()"
     ("forward", "after", "copies"),
     [
         (PLAIN, "seen.append(loss.item())", False),
+        (PLAIN, "globals()['torch'], model.eval()", False),
         ("out, loss = model(x, 'tuple')", "seen.append(loss.item())", False),
         ("out = model(x, 'object'); loss = out.loss", "pass", False),
         (PLAIN, "if step == 2: seen.append(out + 0)", True),
@@ -116,6 +117,8 @@ PLAIN = "out = model(x); loss = out.mean(1).sum()"
         (f"{PLAIN}; other = out; del out", "seen.append(other + 0)", True),
         ("out = model(x, 'object'); loss = out.loss; other = out.z", "seen.append(other + 0)", True),
         ("out = model(x, 'object'); loss = out.loss; other = out", "seen.append(other.z + 0)", True),
+        ("out = model(x, 'object'); loss = out.loss; other = out.cache", "seen.append(other[0] + 0)", True),
+        ("out = model(x, 'object'); loss = out.loss; other = out.cache.pop()", "seen.append(other + 0)", True),
     ],
 )
 def test_the_weights_are_copied_only_if_a_large_output_may_be_read_after_the_step(

@@ -10,22 +10,24 @@ import ast
 import inspect
 import sys
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
 from types import CodeType
 from typing import Any, Final
 
+from torch import Tensor
+
 from grapevine.script.recovery.syntax import nodes_of
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
+from grapevine.script.shared_calls.tensors.trees import MAX_DEPTH, PLAIN
 from grapevine.script.user_code import origin_of
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _RUN_LATER: Final = (*_FUNCTIONS, ast.GeneratorExp)
 #: With these, code can read a variable without naming it.
-_REFLECTION: Final = frozenset(
-    {"globals", "locals", "eval", "exec", "breakpoint", "f_locals", "f_globals", "set_trace"}
-)
+_LOCAL_REFLECTION: Final = frozenset({"locals", "eval", "exec", "breakpoint", "f_locals", "set_trace"})
+_GLOBAL_REFLECTION: Final = _LOCAL_REFLECTION | {"globals", "f_globals", "sys.modules"}
 #: The reference count of an object in one variable, including the argument of `sys.getrefcount`.
 _ONE_VARIABLE: Final = 2
 
@@ -39,26 +41,27 @@ class OutputVariables:
             frame = frame.f_back
         self._frame = id(frame), frame.f_code
         self._names: list[str] = []
-        self._counts: list[tuple[weakref.ref[Any], int]] = []
+        self._values: list[tuple[weakref.ref[Any], dict[int, int]]] = []
         target = _target(frame.f_code.co_filename, frame.f_code, frame.f_lasti)
         self._line = target.lineno if target else 0
         pairs = [(target, result)]
         if isinstance(target, ast.Tuple) and type(result) is tuple and len(target.elts) == len(result):
             pairs = [*zip(target.elts, result, strict=True)]
         for variable, value in pairs:
-            if isinstance(variable, ast.Name) and type(value).__weakrefoffset__ and (lazy := _lazy_outputs(value)):
-                self._names.append(variable.id)
-                self._counts += [
-                    (weakref.ref(value), _ONE_VARIABLE),
-                    *[(each, sys.getrefcount(each())) for each in lazy],
-                ]
+            if isinstance(variable, ast.Name) and type(value).__weakrefoffset__:
+                counts = _reference_counts(value)
+                if counts or type(value) is LazyResult:
+                    self._names.append(variable.id)
+                    self._values.append((weakref.ref(value), counts))
 
     def are_dead(self, outputs: Sequence[weakref.ref[Any]]) -> bool:
         """Return whether the script can't read these outputs after the statement that it is running."""
-        known = {id(each()) for each, _ in self._counts}
-        if any(id(each()) not in known for each in outputs):
-            return False
-        if any(each() is None or sys.getrefcount(each()) > count for each, count in self._counts):
+        unknown = {id(each()) for each in outputs}
+        for value, counts in self._values:
+            if sys.getrefcount(value()) != _ONE_VARIABLE or _reference_counts(value(), counts) != counts:
+                return False
+            unknown -= {id(value()), *counts}
+        if unknown:
             return False
         frame = inspect.currentframe()
         while frame is not None and (id(frame), frame.f_code) != self._frame:
@@ -68,10 +71,25 @@ class OutputVariables:
         )
 
 
-def _lazy_outputs(value: Any) -> list[weakref.ref[Any]]:
-    """Return the value or its fields if they are lazy. A deeper output could be read through a container that the script kept."""
-    fields = [value] if type(value) is LazyResult else getattr(value, "__dict__", {}).values()
-    return [weakref.ref(each) for each in fields if type(each) is LazyResult]
+def _reference_counts(value: Any, known: Container[int] | None = None, depth: int = 0) -> dict[int, int]:
+    """Return by id the reference counts of the lazy outputs inside a value, and of the containers on the way to them.
+
+    With `known`, only these ids are searched, because the script may have added anything to the value.
+    """
+    if isinstance(value, (Tensor, type, *PLAIN)) or depth > MAX_DEPTH:
+        return {}
+    children: Iterable[Any]
+    if isinstance(value, dict):
+        children = value.values()
+    else:
+        children = value if isinstance(value, list | tuple) else getattr(value, "__dict__", {}).values()
+    counts: dict[int, int] = {}
+    for child in children:
+        if known is None or id(child) in known:
+            inner = _reference_counts(child, known, depth + 1)
+            if inner or type(child) is LazyResult:
+                counts |= {id(child): sys.getrefcount(child), **inner}
+    return counts
 
 
 @lru_cache(256)
@@ -89,9 +107,12 @@ def _target(path: str, code: CodeType, offset: int) -> ast.expr | None:
 def _is_dead(path: str, name: str, assigned: int, current: int) -> bool:
     """Return whether a variable keeps its value from the line `assigned` to the line `current`, and that value is never read afterwards."""
     nodes = nodes_of(path)
-    if not nodes or assigned >= current or any(map(_is_reflection, nodes)):
+    if not nodes or assigned >= current:
         return False
     scope = [nodes[0], *(each for each in nodes if isinstance(each, _FUNCTIONS) and _has_line(each, assigned))][-1]
+    reflection = _GLOBAL_REFLECTION if scope is nodes[0] else _LOCAL_REFLECTION
+    if not reflection.isdisjoint(map(_used_name, nodes)):
+        return False
     uses: set[ast.AST] = set()
     harmless: set[ast.AST] = set()
     num_stores = 0
@@ -113,15 +134,15 @@ def _is_dead(path: str, name: str, assigned: int, current: int) -> bool:
     return num_stores == 1 and uses <= harmless
 
 
-def _is_reflection(node: ast.AST) -> bool:
+def _used_name(node: ast.AST) -> str:
     match node:
-        case ast.Call(ast.Name("vars"), []) | ast.Attribute(ast.Name("sys"), "modules"):
-            return True
-        case ast.Attribute(_, "eval"):  # `model.eval()`
-            return False
+        case ast.Call(ast.Name("vars"), []):
+            return "locals"
+        case ast.Attribute(_, "eval" | "modules"):  # also methods of a model
+            return ast.unparse(node)
         case ast.Name(name) | ast.Attribute(_, name):
-            return name in _REFLECTION
-    return False
+            return name
+    return ""
 
 
 def _after_assignment(block: Sequence[ast.stmt], name: str, line: int) -> Iterator[ast.AST]:

@@ -81,7 +81,7 @@ class ShardRunner:
         is_grad_enabled: Whether gradients are enabled.
         trained: The parameters that get gradients.
         kept: The shards that await their backward pass, by sample range.
-        old_weights: The previous values of parameters that changed since the forward pass.
+        old_weights: The previous values of parameters that changed since the forward pass, by id.
         is_outdated: Whether an optimizer stepped without such a copy. The version counters don't show that for all optimizers.
         seeds: The random seeds.
         attributes: The attributes that are outputs.
@@ -108,7 +108,7 @@ class ShardRunner:
         self.trained = inventory.trained if self.is_grad_enabled else []
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
-        self.old_weights: dict[Tensor, Tensor] = {}
+        self.old_weights: dict[int, Tensor] = {}
         self.is_outdated = False
         self._module = module
         self._spec = sharding_spec
@@ -223,7 +223,9 @@ class ShardRunner:
             ClusterError: If the weights changed and there is no copy of their previous values.
         """
         versions = zip(self._watched, versions_of(self._watched), self._versions, strict=True)
-        if any((now != before or self.is_outdated) and each not in self.old_weights for each, now, before in versions):
+        if any(
+            (now != before or self.is_outdated) and id(each) not in self.old_weights for each, now, before in versions
+        ):
             raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
         with self.attributes.hidden():
             return self._run_in_old_state(rows, aliases)
@@ -234,10 +236,11 @@ class ShardRunner:
         pairs = zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self.watch.restore(only_modules=True)
-        current_weights = {each: each.data for each in self.old_weights}
+        old_weights = {each: self.old_weights[id(each)] for each in self.parameters if id(each) in self.old_weights}
+        current_weights = {each: each.data for each in old_weights}
         try:
             _toggle_requires_grad(toggled)
-            _set_data(self.old_weights)
+            _set_data(old_weights)
             with self._profiler.recomputing(len(rows)):
                 return self._run(rows, aliases, None)
         finally:

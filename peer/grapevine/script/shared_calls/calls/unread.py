@@ -7,7 +7,7 @@ are copied, unless the script provably never reads the output again (output_vari
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import torch
@@ -60,7 +60,7 @@ class UnreadCalls:
         self._find_dead_outputs()
         for call in old:
             if call.shards.is_outdated:  # all peers must take part in the all-gather, but any weights will do
-                call.shards.old_weights = {each: each.data for each in call.shards.parameters}
+                call.shards.old_weights = {id(each): each.data for each in call.shards.parameters}
             for result in [each() for each in call.large_results]:
                 if result is not None:
                     result.materialize()
@@ -70,14 +70,19 @@ class UnreadCalls:
             for call in _alive(self._new)
             if call.shards.has_snapshot and not call.shards.is_outdated and any(map(_is_unread, call.large_results))
         ]
-        wanted = set(changing) if calls else set()
-        copies: dict[Tensor, Tensor] = {}
-        with suppress(torch.OutOfMemoryError):  # `ShardRunner.compute` raises an error if it needs them
-            for shards in (call.shards for call in calls):
-                for each in wanted.intersection(shards.parameters).difference(shards.old_weights):
-                    if each not in copies:
-                        copies[each] = each.detach().clone()
-                    shards.old_weights[each] = copies[each]
+        if calls:
+            with suppress(torch.OutOfMemoryError):  # `ShardRunner.compute` raises an error if it needs them
+                _copy_weights([call.shards for call in calls], [*changing])
+
+
+def _copy_weights(runners: Sequence[ShardRunner], changing: Sequence[Tensor]) -> None:
+    """Give each forward pass the values of its changing parameters, unless it has older ones. The passes share these copies."""
+    by_id = dict(zip(map(id, changing), changing, strict=True))
+    copies: dict[int, Tensor] = {}
+    for shards in runners:
+        missing = (by_id.keys() & map(id, shards.parameters)) - shards.old_weights.keys()
+        copies |= {key: by_id[key].data.clone() for key in missing - copies.keys()}
+        shards.old_weights |= {key: copies[key] for key in missing}
 
 
 def _alive(calls: list[weakref.ref[ShardedCall]]) -> list[ShardedCall]:
