@@ -22,7 +22,7 @@ class Keeping(nn.Module):
         super().__init__()
         self.layer, self.habit = nn.Linear(4, 9000 if habit == "large" else 3), habit
 
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, x: Tensor) -> Any:
         z: Tensor = self.layer(x)
         is_late = bool(x[0, 0] > 3)
         reads = self.habit == "reads" or (self.habit == "reads later" and is_late)

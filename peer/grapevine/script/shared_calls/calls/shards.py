@@ -307,7 +307,7 @@ class ShardRunner:
         return torch.func.functional_call(self._module, replaced, args, options)
 
 
-def _set_data(values: Mapping[Tensor, Tensor]) -> None:
+def _set_data(values: Mapping[nn.Parameter, Tensor]) -> None:
     for parameter, value in values.items():
         parameter.data = value
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import copy_context
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse, repeat
-from operator import attrgetter, is_, methodcaller
+from operator import attrgetter, is_, methodcaller, not_
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, TypeAlias
 
@@ -138,7 +138,7 @@ class ReachableState:
         self._pending[1] += _instances([value for name, value in members if name[:2] != "__"], (*_CONTAINERS, *KINDS))
         others = [value for name, value in members if name != "__init__"]
         # A dict whose items are also its attributes can raise KeyError for a missing one.
-        others = [each for each in others if _method_for(type(each)) is not ReachableState._add_containers]
+        others = [*compress(others, map(not_, map(isinstance, others, repeat(_CONTAINERS))))]
         self._pending[depth] += _instances([*map(getattr, others, repeat("__wrapped__"), others)], FunctionType)
 
     def _add_functions(self, values: list[Any], depth: int) -> None:
