@@ -46,3 +46,8 @@ def test_all_other_habits_have_the_result_of_one_machine(part: int, placement: s
     """The compiler can't trace how run_habits.py places tensors explicitly."""
     names = [name for name in ALL if placement == "default" or not name.startswith("compiled")]
     check(machine, placement, [name for name in names if name not in USUAL[placement]][part::3])
+
+
+@pytest.mark.slow
+def test_a_late_change_of_a_buffer_is_undone_and_named(machine: Start) -> None:
+    assert "it changes `Model.total`" in machine(str(Path(__file__).with_name("late_side_effect.py"))).finish()
