@@ -465,7 +465,7 @@ def _increase(before: Sums, after: Sums) -> Sums:
 def _single_machine_seconds(sums: Sums) -> float:
     """Estimate how many seconds the fastest peer would have needed alone."""
     parts = seconds_by_category(sums)
-    alone = sums["all"] - sum(parts[name] for name in CLUSTER_CATEGORIES) + sums["alone"]
+    alone = sums["all"] - sum(map(parts.__getitem__, CLUSTER_CATEGORIES)) + sums["alone"]
     alone -= sums["uploading"] - sums["sharing upload"]  # the categories omit an all-reduce's first upload
     # On a single machine, the CPU launches the optimizer step while the device still runs the backward pass.
     alone -= min(sums["launching"], sums["alone"] / 2)

@@ -69,6 +69,7 @@ class CallStatistics:
         self.replicated_backward_ratio = 0.0
         self._replicated_rates: deque[float] = deque(maxlen=NUM_RATES)
         self._shard_rates: deque[float] = deque(maxlen=NUM_RATES)
+        self._median_shard_rate = 0.0
         self._shard_at = 0.0  # when the last shard ended
         self._num_replicated = 0  # replicated forward passes since then
         self.efficiency = 1.0
@@ -93,6 +94,7 @@ class CallStatistics:
         if now > self._shard_at + REMEASURE_SECONDS:
             self._shard_rates.clear()
         self._shard_rates.append(work / max(seconds, 1e-7))
+        self._median_shard_rate = median(self._shard_rates)
         self._shard_at = now
         self.forward = self.forward + seconds
         self._num_replicated = 0
@@ -110,7 +112,7 @@ class CallStatistics:
         if len(self._shard_rates) < 3:
             return 0.0
         idle_periods = (local_time.monotonic() - self._shard_at) // REMEASURE_SECONDS
-        return median(self._shard_rates) * 2 ** min(idle_periods, 10)
+        return self._median_shard_rate * 2 ** min(idle_periods, 10)
 
     @property
     def factor(self) -> float:
