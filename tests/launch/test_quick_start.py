@@ -25,6 +25,7 @@ from grapevine.__main__ import main
 main()
 """
 SLOW = {"torch", "grpc", "scipy", "matplotlib", "google.protobuf", "prometheus_client", "grapevine.daemon"}
+SLOW |= {"cryptography.x509", "grapevine.cli.app", "grapevine.launch.ssh.launcher"}
 
 
 @pytest.mark.slow

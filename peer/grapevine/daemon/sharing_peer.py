@@ -11,7 +11,7 @@ from torch import Tensor
 
 from grapevine.assembly.parts import make_schedule
 from grapevine.daemon.base_peer import AddressBook, BasePeer
-from grapevine.daemon.joining import Joining
+from grapevine.daemon.eager_joining import EagerJoining
 from grapevine.daemon.peer_parts import identity
 from grapevine.daemon.script_watch import ScriptWatch, is_cut_off
 from grapevine.daemon.shared_batches.loop_link import LoopLink, Work
@@ -34,7 +34,7 @@ REPORT_SECONDS: Final = 0.1
 class SharingPeer(BasePeer):
     """The peer of a synchronously trained script. Its statistics report steps as rounds.
 
-    Set `control.stepping` and `control.calling` before `run`.
+    Set `control.stepping` and `control.calling` before `run`. For `num_local`, see `EagerJoining`.
     """
 
     is_elastic = True
@@ -47,6 +47,7 @@ class SharingPeer(BasePeer):
         script: LoopLink,
         *,
         begins: bool,
+        num_local: int = 0,
         spans: PeerSpans | None = None,
     ) -> None:
         schedule = make_schedule(config)
@@ -54,7 +55,7 @@ class SharingPeer(BasePeer):
         self.totals, self.exchanges = Totals(quota=1), Exchanges()
         self._script = script
         self._idle = 0.0
-        self._joining = Joining(config, self.control, begins=begins)
+        self._joining = EagerJoining(config, self.control, begins=begins, num_local=num_local)
         watch = ScriptWatch(self.control)
         self.script_status, self.script_weights, script.on_advanced = watch.status, script.weights, watch.advance
         self._export(lambda neighbor: max(PRESETS[config.preset].most, config.round_timeout), {})

@@ -151,7 +151,8 @@ class Session:
             _report_others(host, loop, message.num_others)
 
         calls = await listener.loop(number + DEFAULT_ENGINE_OFFSET)
-        async with open_sharing_peer(slot, loop) as host:
+        num_local = 0 if self._request.seed is None else self._request.num_loops
+        async with open_sharing_peer(slot, loop, num_local) as host:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._sharing.make_stepping(number, host, loop)
             host.control.calling = calling = self._sharing.make_calling(number, host, loop)

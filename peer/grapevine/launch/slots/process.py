@@ -114,7 +114,7 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]
 
 
 @asynccontextmanager
-async def open_sharing_peer(slot: Slot, script: LoopLink) -> AsyncIterator[SharingPeer]:
+async def open_sharing_peer(slot: Slot, script: LoopLink, num_local: int = 0) -> AsyncIterator[SharingPeer]:
     """Open the peer of a script that uses the default engine or loader sharding, and serve its web page and metrics inside a `with` block.
 
     Raise Fatal or ConfigError.
@@ -123,7 +123,13 @@ async def open_sharing_peer(slot: Slot, script: LoopLink) -> AsyncIterator[Shari
     spans = open_tracing(slot.config, slot.number)
     try:
         host = SharingPeer(
-            slot.config, slot.number, partial(_make_transport, slot), script, begins=slot.begins, spans=spans
+            slot.config,
+            slot.number,
+            partial(_make_transport, slot),
+            script,
+            begins=slot.begins,
+            num_local=num_local,
+            spans=spans,
         )
         check_open_files(len(host.schedule.links(0, slot.number)))
         async with _serving_web(slot.config, host, slot.keyring):
