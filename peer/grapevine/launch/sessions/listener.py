@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import socket
 import threading
 from multiprocessing.connection import Connection, Listener
 from typing import Final, cast
@@ -29,7 +30,8 @@ class ScriptListener:
 
     def __init__(self) -> None:
         key = secrets.token_bytes(16)
-        self._listener = Listener(("127.0.0.1", 0), "AF_INET", authkey=key)
+        # With the default backlog of 1, loops that connect at the same time would wait a second for a TCP retransmission.
+        self._listener = Listener(("127.0.0.1", 0), "AF_INET", backlog=socket.SOMAXCONN, authkey=key)
         host, port = cast(tuple[str, int], self._listener.address)
         self.variable = f"{host}:{port}:{key.hex()}"
         self._is_closed = False
