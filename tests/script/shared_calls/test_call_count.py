@@ -18,10 +18,10 @@ MAX_CALLS_PER_REQUEST = 800
 
 
 def cheapest_step(output: str, depth: int, kind: str) -> tuple[int, int]:
-    """Return the number of requests and of calls in the cheapest step. Others include a check or the renewal of a lease."""
+    """Return how many requests and calls suffice for the cheapest steps. Any single step can include a check or a report."""
     steps = re.findall(rf"depth {depth} {kind}: (\d+) requests, (\d+) calls", output)
-    assert len(steps) >= 3, output
-    return min((int(requests), int(calls)) for requests, calls in steps)
+    assert len(steps) > 3, output
+    return sorted(int(requests) for requests, _ in steps)[3], min(int(calls) for _, calls in steps)
 
 
 def test_a_steady_step_adds_few_function_calls(machine: Start) -> None:
