@@ -51,7 +51,12 @@ class AllReduceRequest(NamedTuple):
 
     def shards(self, position: Position) -> ShardReport:
         """Return the message for the leader, still without this peer's contribution."""
-        return ShardReport(position, self.name, self.fingerprint, self.signature_id, self.rows)._replace(
+        return ShardReport(
+            position,
+            self.name,
+            self.fingerprint,
+            self.signature_id,
+            self.rows,
             size=self.size,
             may_quantize=self.are_gradients,
             seconds=self.seconds,

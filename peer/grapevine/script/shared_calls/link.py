@@ -214,6 +214,8 @@ class DaemonLink:
 
     def entry(self, position: Position) -> LogEntry | None:
         """Return the cached entry at this position or the first one nested in it, or None. Evict the entries of earlier events."""
+        if not self._positions:
+            return None
         first = bisect_left(self._positions, position[:2])
         for earlier in self._positions[:first]:
             del self._entries[earlier]
