@@ -60,7 +60,7 @@ class VectorFormat:
         if not vector.is_cpu or vector.nbytes > CACHED_VECTOR_BYTES:
             return views_like(vector[self.stops[part.start - 1] if part.start else 0 :], parameters[part])
         key = vector.data_ptr(), vector.dtype
-        views = self._views[key] = self._views.pop(key, None) or views_like(vector, parameters)
+        views = self._views[key] = self._views.pop(key, ()) or views_like(vector, parameters)
         if len(self._views) > NUM_CACHED_VECTORS:
             del self._views[next(iter(self._views))]
         return views[part]
