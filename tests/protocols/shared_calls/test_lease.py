@@ -39,7 +39,7 @@ class Hosts:
         for slot, member in self.members.items():
             member.status = PeerStatus((8, 0), host=slot)
             member.plan = member.leader.plan = ShardingPlan({1: dict.fromkeys(OWNERS, 1.0)})
-            member.leader.make_plan = lambda *_: None  # type: ignore[method-assign,assignment]
+            member.leader.make_plan = lambda *_: None  # type: ignore[method-assign]
             member.leader.record((8, 0), OWNERS, 0.0)
             member.leader._agreement._agreed_signatures.add(1)
             for peer in OWNERS.keys() - {slot}:
