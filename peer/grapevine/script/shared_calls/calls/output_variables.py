@@ -1,4 +1,4 @@
-"""Proves that the script can't read the large outputs of a forward pass after an optimizer step, although it still holds them.
+"""Finds out whether the script can read the large outputs of a forward pass after an optimizer step.
 
 The source code shows that the variables of `logits = model(x)` are assigned again before their next use. Reference counts show that
 nothing else leads to the outputs. In any doubt, the outputs count as readable.
@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import ast
 import inspect
+import linecache
+import re
 import sys
 import weakref
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any, Final
 
 from torch import Tensor
@@ -28,6 +30,8 @@ _RUN_LATER: Final = (*_FUNCTIONS, ast.GeneratorExp)
 #: With these, code can read a variable without naming it.
 _LOCAL_REFLECTION: Final = frozenset({"locals", "eval", "exec", "breakpoint", "f_locals", "set_trace"})
 _GLOBAL_REFLECTION: Final = _LOCAL_REFLECTION | {"globals", "f_globals", "sys.modules"}
+#: With these, a file can read the variables of another one.
+_OUTSIDE_REFLECTION: Final = re.compile(r"f_locals|f_globals|(?:import |from |[\[(][\"'])__main__")
 #: The reference count of an object in one variable, including the argument of `sys.getrefcount`.
 _ONE_VARIABLE: Final = 2
 
@@ -66,9 +70,13 @@ class OutputVariables:
         frame = inspect.currentframe()
         while frame is not None and (id(frame), frame.f_code) != self._frame:
             frame = frame.f_back
-        return frame is not None and all(
-            _is_dead(frame.f_code.co_filename, name, self._line, frame.f_lineno) for name in self._names
-        )
+        if frame is None:
+            return False
+        path, scope = frame.f_code.co_filename, frame.f_globals
+        is_function = frame.f_code.co_flags & inspect.CO_OPTIMIZED
+        if not is_function and (scope.get("__name__"), scope.get("__file__")) != ("__main__", path):
+            return False  # the importer of a module, or the next cell of a notebook, can read its variables
+        return all(_is_dead(path, name, self._line, frame.f_lineno) for name in self._names)
 
 
 def _reference_counts(value: Any, known: Container[int] | None = None, depth: int = 0) -> dict[int, int]:
@@ -131,7 +139,14 @@ def _is_dead(path: str, name: str, assigned: int, current: int) -> bool:
         for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
             if isinstance(block, list):
                 harmless.update(_after_assignment(block, name, current))
-    return num_stores == 1 and uses <= harmless
+    return num_stores == 1 and uses <= harmless and not _has_outside_reflection()
+
+
+def _has_outside_reflection() -> bool:
+    """Return whether one of the user's imported files may read the variables of a calling frame or of the main module."""
+    paths = [vars(each).get("__file__") for each in [*sys.modules.values()] if type(each) is ModuleType]
+    own = (path for path in paths if isinstance(path, str) and path.endswith(".py") and origin_of(path) == "user")
+    return any(_OUTSIDE_REFLECTION.search("".join(linecache.getlines(path))) for path in own)
 
 
 def _used_name(node: ast.AST) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import ShardSizes
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
-from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner
+from grapevine.script.shared_calls.calls.shards import Shard, ShardRunner, WeightsChanged
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.profile.signatures import CallSignature
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
@@ -35,6 +35,13 @@ from grapevine.system.torch_internals import (
     backward_pass_id,
     backward_reaches_all_leaves,
 )
+
+#: A peer that can't recompute a shard for `gather_ahead` sends this value, so that all peers discard the sum.
+_UNAVAILABLE: Final = 2.0**80
+
+
+class _IncompleteGather(Exception):
+    """Ends `gather_ahead` if a shard is unavailable."""
 
 
 class ShardedOutput(NamedTuple):
@@ -105,6 +112,7 @@ class ShardedCall:
         self.large_results: list[weakref.ref[Any]] = []
         self.was_exact = communicator.is_up_to_date
         self.is_released = False
+        self._is_gathering_ahead = False
         self._pending = pending
         self._shard_sizes: ShardSizes = {}
         for rows, peer in sorted(sources.items(), key=lambda pair: pair[1]):
@@ -117,6 +125,22 @@ class ShardedCall:
     def timed(self) -> AbstractContextManager[None]:
         """Return a context whose duration counts towards this forward pass."""
         return self.communicator.profiler.breakdown.also_record_in(self.signature.costs.call_timer.accounts)
+
+    def gather_ahead(self) -> None:
+        """Gather the lazy outputs before the script reads them, and release the old weights.
+
+        If a shard can't be recomputed, they stay lazy. That is no error, because the script may never read them.
+        """
+        self._is_gathering_ahead = True
+        try:
+            for result in [each() for each in self.large_results]:
+                if result is not None:
+                    result.materialize()
+            self.shards.old_weights = {}
+        except _IncompleteGather:
+            pass
+        finally:
+            self._is_gathering_ahead = False
 
     def collect(
         self, like: Sequence[Tensor], dims: Sequence[int], values: Callable[[range], Sequence[Tensor | None]]
@@ -136,9 +160,14 @@ class ShardedCall:
         def write(shards: Sequence[range], vector: Tensor) -> None:
             vector.zero_()
             for rows in shards:
-                for part, each, dim, value in zip(
-                    vector.split_with_sizes(sizes), like, dims, values(rows), strict=True
-                ):
+                try:
+                    found = values(rows)
+                except WeightsChanged:
+                    if not self._is_gathering_ahead:
+                        raise
+                    vector.fill_(_UNAVAILABLE)
+                    return
+                for part, each, dim, value in zip(vector.split_with_sizes(sizes), like, dims, found, strict=True):
                     if value is not None:
                         target = part.view(each.shape)
                         if dim >= 0:
@@ -168,6 +197,8 @@ class ShardedCall:
                 total = None
             if total is None:
                 return None
+            if self._is_gathering_ahead and (total.nan_to_num(posinf=0.0) > _UNAVAILABLE / 2).any():
+                raise _IncompleteGather
             parts = [
                 part if each.is_floating_point() else part.round()
                 for part, each in zip(total.split_with_sizes(sizes), like, strict=True)

@@ -48,6 +48,10 @@ WEIGHTS_CHANGED: Final = (
 )
 
 
+class WeightsChanged(ClusterError):
+    """Raised if a shard must be recomputed, but the weights of its forward pass no longer exist."""
+
+
 class Shard:
     """The outcome of a forward pass on some of the batch's samples.
 
@@ -220,13 +224,13 @@ class ShardRunner:
                 so their gradients include only this forward pass, and can be differentiated again.
 
         Raises:
-            ClusterError: If the weights changed and there is no copy of their previous values.
+            WeightsChanged: If the weights changed and there is no copy of their previous values.
         """
         versions = zip(self._watched, versions_of(self._watched), self._versions, strict=True)
         if any(
             (now != before or self.is_outdated) and id(each) not in self.old_weights for each, now, before in versions
         ):
-            raise ClusterError(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
+            raise WeightsChanged(WEIGHTS_CHANGED, ExitCode.INCOMPLETE)
         with self.attributes.hidden():
             return self._run_in_old_state(rows, aliases)
 

@@ -1,7 +1,7 @@
 """Keeps a `LazyResult` correct if the script reads it after the optimizer step.
 
 If a peer is late at that point, the others must recompute its shard with the weights that the forward pass used. So these
-are copied, unless the script provably never reads the output again (output_variables.py).
+are copied, unless the source code never reads the output again (output_variables.py). No shard is ever computed with newer weights.
 """
 
 from __future__ import annotations
@@ -59,12 +59,7 @@ class UnreadCalls:
         self._has_stepped = True
         self._find_dead_outputs()
         for call in old:
-            if call.shards.is_outdated:  # all peers must take part in the all-gather, but any weights will do
-                call.shards.old_weights = {id(each): each.data for each in call.shards.parameters}
-            for result in [each() for each in call.large_results]:
-                if result is not None:
-                    result.materialize()
-            call.shards.old_weights = {}
+            call.gather_ahead()
         calls = [
             call
             for call in _alive(self._new)
