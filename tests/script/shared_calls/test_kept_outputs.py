@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import runpy
+import sys
 import weakref
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.calls import output_variables
 from grapevine.script.shared_calls.profile.sharding_spec import side_effect
+from grapevine.script.user_code import origin_of
 from tests.script.shared_calls.imagined import imagined
 
 
@@ -28,9 +33,16 @@ class Keeping(nn.Module):
         reads = self.habit == "reads" or (self.habit == "reads later" and is_late)
         if reads and hasattr(self, "parts"):
             z = z + self.parts["z"].detach().mean()
+        views = {"aliases": self.layer.bias.detach(), "argument": x, "transposes": z.t()}
         if not (self.habit == "stops" and is_late):
-            self.parts: dict[str, Tensor] = {"z": self.layer.bias.detach() if self.habit == "aliases" else z}
-        if self.habit == "retains":
+            self.parts: dict[str, Tensor] = {"z": views.get(self.habit, z)}
+        if self.habit == "chunks":
+            self.parts["z"], self.rest = z.chunk(2, 1)
+        if self.habit == "overlaps":
+            self.rest = z.detach()[:, 1:]
+        if self.habit == "shares":
+            self.same_parts = self.parts
+        if self.habit == "retains" or (self.habit == "retains later" and is_late):
             z.retain_grad()
         self.loss = z.std() if self.habit == "mixes" else z.square().mean()
         return z.tanh()[:, :2] + self.loss.new_ones(())
@@ -45,6 +57,12 @@ class Keeping(nn.Module):
         ("reads", "reads and changes `Keeping.parts`"),
         ("reads later", "reads and changes `Keeping.parts`"),
         ("retains", "keeps a tensor with its own `.grad` in `0.parts`"),
+        ("retains later", "keeps a tensor with its own `.grad` in `0.parts`"),
+        ("chunks", ""),
+        ("shares", "keeps a shared container in `0.parts`"),
+        ("overlaps", "keeps a view of an existing tensor in `0.parts`"),
+        ("argument", "keeps a view of an existing tensor in `0.parts`"),
+        ("transposes", "keeps a view of an existing tensor in `0.parts`"),
         ("mixes", "changes `Keeping.loss`"),
         ("aliases", "keeps a view of an existing tensor in `0.parts`"),
     ],
@@ -101,6 +119,16 @@ def train(seen):
 PLAIN = "out = model(x); loss = out.mean(1).sum()"
 
 
+@pytest.fixture(autouse=True)
+def only_own_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the modules of the test suite from counting as files of the script."""
+
+    def origin(path: str) -> str:
+        return "package" if origin_of(path) == "user" and not path.startswith(str(tmp_path)) else origin_of(path)
+
+    monkeypatch.setattr(output_variables, "origin_of", origin)
+
+
 @pytest.mark.parametrize(
     ("forward", "after", "copies"),
     [
@@ -137,3 +165,43 @@ def test_the_weights_are_copied_only_if_a_large_output_may_be_read_after_the_ste
         found = train([])
     torch.testing.assert_close(found, expected)
     assert (found[0].data_ptr() in cloned) == copies
+
+
+TOP_LEVEL = """
+import torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 9000)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+out = model(torch.randn(12, 4))
+out.mean(1).sum().backward()
+optimizer.step()
+for _ in range(further_steps):
+    model(torch.randn(12, 4)).mean(1).sum().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.parametrize("further_steps", [0, 2])
+@pytest.mark.parametrize("reader", ["importer", "helper", "debugger"])
+def test_code_outside_the_script_never_reads_an_output_of_newer_weights(
+    reader: str, further_steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "loop.py").write_text(TOP_LEVEL)
+    if reader == "helper":
+        (tmp_path / "helper.py").write_text("import __main__")
+        monkeypatch.setitem(sys.modules, "helper", ModuleType("helper"))
+        sys.modules["helper"].__file__ = str(tmp_path / "helper.py")
+
+    def train() -> Any:
+        name = "loop" if reader == "importer" else "__main__"
+        return runpy.run_path(str(tmp_path / "loop.py"), {"further_steps": further_steps}, name)["out"]
+
+    expected = train()
+    with imagined():  # the other peer's shard must be recomputed
+        found = train()
+        if reader == "debugger":
+            with pytest.raises(ClusterError, match="changed the weights"):
+                found.clone()
+        else:
+            torch.testing.assert_close(found.clone(), expected)

@@ -6,15 +6,18 @@ shard proves that the previous values are not an input.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import lru_cache
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from grapevine.script.shared_calls.profile.sharding_spec import NotShardable, side_effect
+from grapevine.script.shared_calls.tensors.packing import CALL_BYTES
 from grapevine.script.shared_calls.tensors.trees import PLAIN, OpaqueValue, flatten_tree, tensors_of
+from grapevine.system.torch_internals import has_storage, storage_id
 
 
 class _Unassigned:
@@ -43,6 +46,23 @@ def possible_outputs(module: nn.Module, assigned: Sequence[tuple[nn.Module, str]
             if is_ordinary and tensors_of(flatten_tree(vars(layer)[name])):
                 paths.append(prefixes[id(layer)] + name)
     return tuple(sorted(paths))
+
+
+def _overlap(a: Tensor, b: Tensor) -> bool:
+    """Return whether two dense tensors share an element. The results of `chunk` don't."""
+    if storage_id(a.untyped_storage()) != storage_id(b.untyped_storage()):
+        return False
+    if a.dtype != b.dtype:
+        return True
+    marks = torch.zeros(a.untyped_storage().nbytes() // a.itemsize, dtype=torch.bool, device="cpu")
+    marks.as_strided(a.shape, a.stride(), a.storage_offset()).fill_(True)
+    return bool(marks.as_strided(b.shape, b.stride(), b.storage_offset()).any())
+
+
+def _is_permuted(tensor: Tensor) -> bool:
+    """Return whether the dimensions have another order in memory, which allows other views than a contiguous copy does."""
+    strides = [stride for stride, size in zip(tensor.stride(), tensor.shape, strict=True) if size > 1]
+    return strides != sorted(strides, reverse=True)
 
 
 class OutputAttributes:
@@ -92,9 +112,46 @@ class OutputAttributes:
     def _remove(self) -> dict[str, Any]:
         return {path: vars(layer).pop(name) for path, (layer, name) in self._places.items() if name in vars(layer)}
 
+    def check_copies(self, result: Any, is_new: Callable[[Tensor], bool]) -> None:
+        """Raise `NotShardable` if the attributes are too large to send in each step, or if copies of them would behave differently.
+
+        Args:
+            result: What the forward pass returned.
+            is_new: Returns whether the forward pass allocated a tensor's memory.
+        """
+        if not (values := self.values()):
+            return
+        outputs = result, *values.values()
+        tensors = tensors_of(flatten_tree(outputs, objects=True))
+        if any(each.is_nested or not has_storage(each) for each in tensors):
+            raise OpaqueValue
+        num_bytes = 0
+        for path, value in values.items():
+            if not isinstance(value, (Tensor, tuple, *PLAIN)) and sum(each is value for each in outputs) > 1:
+                raise NotShardable(side_effect(f"keeps a shared container in `{path}`"))
+            for each in tensors_of(flatten_tree(value)):
+                num_bytes += each.nbytes
+                if num_bytes > CALL_BYTES:
+                    raise NotShardable(side_effect(f"keeps large tensors in attributes such as `{path}`"))
+                is_shared = any(other is not each and _overlap(each, other) for other in tensors)
+                if is_shared or _is_permuted(each) or not is_new(each):
+                    raise NotShardable(side_effect(f"keeps a view of an existing tensor in `{path}`"))
+
     def take_output(self, result: Any) -> Any:
-        """Remove the attributes that a forward pass assigned inside `hidden`, and return its full output."""
-        return (result, self._remove()) if self._places else result
+        """Remove the attributes that a forward pass assigned inside `hidden`, and return its full output.
+
+        Raises:
+            NotShardable: If one of them gets a `.grad`, which its copy would lack.
+        """
+        if not self._places:
+            return result
+        values = self._remove()
+        for path, value in values.items():
+            if any(
+                each.requires_grad and (each.is_leaf or each.retains_grad) for each in tensors_of(flatten_tree(value))
+            ):
+                raise NotShardable(side_effect(f"keeps a tensor with its own `.grad` in `{path}`"))
+        return result, values
 
     def full_output(self, result: Any, before: Mapping[str, Any]) -> Any:
         """Return the full output of a forward pass that ran outside `hidden`, given the `values` before it."""

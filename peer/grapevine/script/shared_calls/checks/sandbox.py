@@ -25,7 +25,6 @@ from grapevine.script.shared_calls.tensors.graphs import (
     reaches_outside_graph,
 )
 from grapevine.script.shared_calls.tensors.inventory import ModuleInventory
-from grapevine.script.shared_calls.tensors.packing import CALL_BYTES
 from grapevine.script.shared_calls.tensors.rows import Rows, slice_arguments
 from grapevine.script.shared_calls.tensors.trees import (
     FlatTree,
@@ -181,7 +180,7 @@ class Sandbox:
                     if options.repeats:
                         self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
-                self._check_attributes(given, tracer)
+                self._attributes.check_copies(result, tracer.owns_memory)
                 tree = flatten_tree(self._attributes.take_output(result), objects=True)
                 fills_input_dict = returns_input_dict(arguments, result)
                 results = tensors_of(tree)
@@ -233,20 +232,6 @@ class Sandbox:
         return RunResult(
             values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, duplicate_outputs(results)
         )
-
-    def _check_attributes(self, given: FlatTree, tracer: OperatorTracer) -> None:
-        """Raise `NotShardable` if the assigned attributes are too large to send in each step, or if a copy would behave differently."""
-        num_bytes = 0
-        arguments = set(map(id, given.leaves))
-        for path, value in self._attributes.values().items():
-            for each in tensors_of(flatten_tree(value)):
-                num_bytes += each.nbytes
-                if num_bytes > CALL_BYTES:
-                    raise NotShardable(side_effect(f"keeps large tensors in attributes such as `{path}`"))
-                if each.requires_grad and (each.is_leaf or each.retains_grad or id(each) in arguments):
-                    raise NotShardable(side_effect(f"keeps a tensor with its own `.grad` in `{path}`"))
-                if not (tracer.owns_memory(each) or id(each) in arguments):
-                    raise NotShardable(side_effect(f"keeps a view of an existing tensor in `{path}`"))
 
 
 def _has_gradient(leaf: Any) -> bool:

@@ -95,7 +95,7 @@ class StateWatcher:
 
     def assigned_attributes(self) -> list[tuple[nn.Module, str]]:
         """Return the attributes of the script's own modules that have a new value, unless the script can read them through `__dict__`."""
-        if not self._state.names.isdisjoint(("__dict__", "vars")):
+        if not self._state.names.isdisjoint(("__dict__", "vars", "__getstate__")):
             return []
         before = {id(table): old for table, old in self._state.tables[0].changes()}
         return [
