@@ -91,6 +91,29 @@ def test_an_attribute_is_an_output_if_it_is_only_overwritten(habit: str, action:
     assert not hasattr(Keeping, "parts")
 
 
+class Routing(nn.Linear):
+    def forward(self, x: Tensor) -> Tensor:
+        shares = super().forward(x).softmax(1)
+        self.balance = shares.mean(0).square().sum()
+        return shares * x
+
+
+def test_an_attribute_that_is_constant_at_first_is_not_taken_for_a_mean() -> None:
+    def train() -> Tensor:
+        torch.manual_seed(0)
+        model = Routing(4, 4, bias=False)
+        optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], 1.0)
+        for _ in range(5):
+            (model(torch.randn(12, 4)).mean() + model.balance).backward()
+            optimizer.step()
+        return model.weight
+
+    expected = train()
+    with imagined():
+        found = train()
+    torch.testing.assert_close(found, expected)
+
+
 LOOP = """
 import dataclasses, torch
 

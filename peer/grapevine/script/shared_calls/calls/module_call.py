@@ -477,7 +477,7 @@ class ModuleCall(ShardableCall):
             if "mean" in sharding_spec.merge_rules
             else 0.0
         )
-        results = []
+        results: list[PackedResult] = []
         for (result, merge_rule), is_eager in zip(
             pairs, self._select_eager_outputs(sharding_spec.structure, sizes), strict=True
         ):
@@ -488,7 +488,7 @@ class ModuleCall(ShardableCall):
             if isinstance(merge_rule, int):
                 dim = merge_rule
             else:
-                dim = SAME if merge_rule == "same" else ADDED
+                dim = SAME if merge_rule == "same" or len(results) in sharding_spec.constant_means else ADDED
             results.append(describe(result, is_eager=is_eager, dim=dim, weight=weight_of(merge_rule, share, fraction)))
         if shard.statistics:
             vector = self._shards.statistics.to_vector(shard.statistics, self._shards.device)

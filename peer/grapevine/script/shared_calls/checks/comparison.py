@@ -88,6 +88,7 @@ class ShardComparison:
         self._noise: list[float] = []  # the measured rounding error of each output
         self._gradient_noise: Tensor | None = None
         self._independent: set[int] = set()  # the outputs that passed the independence test
+        self._varying: set[int] = set()  # the means that differed between a batch and its shards
         # The shards of the full batch, if the gradient comparison can reuse them.
         self._shard_runs: list[RunResult] = []
 
@@ -128,7 +129,8 @@ class ShardComparison:
                 raise
             self.begin(5)
             self._compare_probe(2)
-        return self._spec if "mean" in self._spec.merge_rules else self._spec._replace(counts={})
+        means = frozenset(number for number, rule in enumerate(self._spec.merge_rules) if rule == "mean")
+        return self._spec._replace(counts=self._spec.counts if means else {}, constant_means=means - self._varying)
 
     def _compare_batch(self, size: int) -> None:
         """Compare the outputs of the first `size` samples with those of two shards."""
@@ -253,6 +255,11 @@ class ShardComparison:
         errors = [
             shard_split.error(merge_rule, *column) for merge_rule, column in zip(merge_rules, columns, strict=True)
         ]
+        self._varying.update(
+            number
+            for number, (each, parts) in enumerate(columns)
+            if merge_rules[number] == "mean" and any(error_of(part, each) > EQUAL for part in parts)
+        )
         del columns
         runs = [run._replace(results=[]) for run in runs]
         unequal = {number: error for number, error in enumerate(errors) if error > EQUAL}

@@ -64,7 +64,8 @@ class ShardabilityCheck:
         """
         first = self._try_candidates(before, required_samples)
         if not (attributes := self._sandbox.assigned):
-            return first
+            # A returned weight penalty must stay sharded on devices that round differently.
+            return first._replace(constant_means=frozenset())
         self._sandbox = self._make_sandbox(attributes)
         try:
             second = self._try_candidates(before, required_samples)

@@ -66,6 +66,7 @@ class ShardingSpec(NamedTuple):
         output_aliases: For each output that repeats an earlier one, the index of that one.
         counters: The names of the numeric variables outside the module that the forward pass changes.
         attributes: The paths of the attributes that the forward pass only overwrites. `structure` includes them as outputs.
+        constant_means: The outputs that count as means, but did not vary with the samples. Each pass verifies that they still agree.
     """
 
     obstacle: str
@@ -83,6 +84,7 @@ class ShardingSpec(NamedTuple):
     output_aliases: Mapping[int, int] = {}
     counters: frozenset[str] = frozenset()
     attributes: tuple[str, ...] = ()
+    constant_means: frozenset[int] = frozenset()
 
     def refused(self, obstacle: str) -> ShardingSpec:
         """Return a copy that forbids sharding for this reason."""
