@@ -13,8 +13,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from grapevine.protocols.shared_calls.messages import LogEntry, Position
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.calls import output_variables
+from grapevine.script.shared_calls.checks import sandbox
 from grapevine.script.shared_calls.profile.sharding_spec import side_effect
 from grapevine.script.user_code import origin_of
 from tests.script.shared_calls.imagined import imagined
@@ -112,6 +114,38 @@ def test_an_attribute_that_is_constant_at_first_is_not_taken_for_a_mean() -> Non
     with imagined():
         found = train()
     torch.testing.assert_close(found, expected)
+
+
+class Noisy(nn.Linear):
+    def forward(self, x: Tensor) -> Tensor:
+        z = nn.functional.dropout(super().forward(x))
+        self.loss = z.mean()
+        return z
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_peer_follows_a_log_in_which_an_attribute_is_a_side_effect(
+    is_nested: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log: list[LogEntry] = []
+
+    def record(entry: LogEntry, data: Any = None) -> None:
+        log.append(entry._replace(data=data()) if data else entry)
+
+    def lookup(position: Position, **_: Any) -> LogEntry | None:
+        return next((each for each in log if each.position[: len(position)] == position), None)
+
+    def run() -> list[Tensor]:
+        torch.manual_seed(0)
+        model = nn.Sequential(Noisy(4, 4)) if is_nested else Noisy(4, 4)
+        with imagined() as cluster:
+            vars(cluster).update(record=record, lookup=lookup, is_open=lambda _: False)
+            return [model(torch.randn(12, 4)) for _ in range(4)]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sandbox, "possible_outputs", lambda *_: ())
+        expected = run()
+    torch.testing.assert_close(run(), expected)
 
 
 LOOP = """

@@ -96,6 +96,10 @@ class ShardableCall(ABC):
     @abstractmethod
     def _start_fingerprint(self) -> Callable[[], Fingerprint]: ...
 
+    def ran_unchanged(self, entry: LogEntry) -> bool:
+        """Return whether the log shows that this pass ran as one with side effects. This peer must then draw the same random numbers."""
+        return False
+
     def stopwatch(self) -> Stopwatch:
         """Start to time the device that runs this pass."""
         return Stopwatch(torch.device("cpu"))
@@ -208,7 +212,8 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
     has_inner_entry = entry is not None and entry.position != position  # the log has entries for its submodules
     has_own_entry = entry is not None and not has_inner_entry
     may_shard_submodules = call.can_shard_submodules and not (call.is_pure and has_own_entry)
-    if may_shard_submodules or (has_inner_entry and not communicator.is_up_to_date):
+    ran_unchanged = entry is not None and call.ran_unchanged(entry)
+    if may_shard_submodules or (has_inner_entry and (ran_unchanged or not communicator.is_up_to_date)):
         with communicator.positions.scope(position), breakdown.on(account):
             result = call.run_unchanged()
         return _log(call, (*position, OUTPUTS_INDEX), result)
@@ -217,7 +222,7 @@ def _dispatch(call: ShardableCall, position: Position) -> Any:
     began = local_time.monotonic()
     call.num_computing = call.rows
     with communicator.inside(account), call.unhooked:
-        result, data = call.run_replicated() if call.is_pure else (call.run_unchanged(), None)
+        result, data = call.run_replicated() if call.is_pure and not ran_unchanged else (call.run_unchanged(), None)
         call.wait_for_device()
     seconds = local_time.monotonic() - began
     signature.replicated_seconds += seconds

@@ -34,6 +34,7 @@ from grapevine.script.shared_calls.checks.scheduler import CheckScheduler
 from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
 from grapevine.script.shared_calls.checks.watch import StateWatcher
 from grapevine.script.shared_calls.communicator import Communicator
+from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.script.shared_calls.profile import counts
 from grapevine.script.shared_calls.profile.sharding_spec import (
     CONSTANT_OUTPUTS,
@@ -298,6 +299,17 @@ class ModuleCall(ShardableCall):
     def is_pure(self) -> bool:
         # Activation checkpointing repeats a call without gradients, and needs the script's own generator to get the same noise.
         return self._spec.structure is not None and (self.is_training or not self._spec.uses_rng) and not self._repeated
+
+    def ran_unchanged(self, entry: LogEntry) -> bool:
+        # In the checkpoints of 0.3.0 and earlier, output attributes are side effects.
+        if not self._spec.attributes:
+            return False
+        if entry.position != self.position:
+            return entry.position <= (*self.position, OUTPUTS_INDEX)
+        try:
+            return unpack(split(entry.data)[0])[1] is None  # `run_replicated` adds a flag
+        except (ValueError, IndexError):
+            return False
 
     @property
     def can_shard_submodules(self) -> bool:
