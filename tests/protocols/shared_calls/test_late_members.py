@@ -48,3 +48,12 @@ def test_an_all_reduce_does_not_stand_for_a_forward_pass_that_is_still_being_fet
         daemon.send_bytes(encode(DaemonReply(frontier=(4, 1), number=1, data=join([encode(gradients)]))))
         link.ask(ScriptRequest((3, 0)))
     assert (link.entry((5, 0)), link.entry(gradients.position)) == (None, gradients)
+
+
+def test_a_peer_without_a_donor_waits_only_once() -> None:
+    member = Member(1, LeaderOptions(), host=1)
+    member.ask(ScriptRequest((1, 1), "step", is_up_to_date=False), 0.0)
+    assert len(member.actions) == 0
+    member.tick(61.0)
+    member.ask(ScriptRequest((2, 1), "step", is_up_to_date=False), 61.0)
+    assert [type(each) for each in member.actions] == [ReplyToScript] * 2

@@ -112,6 +112,7 @@ class Member:
         self._reducing: set[Position] = set()
         self._busy: float | None = None  # the slowest peer's busy seconds, from the last `NewEntry`
         self._state_requests: dict[int, Position] = {}  # the earliest acceptable position, by requesting peer
+        self._has_waited_for_donor = False  # the timeout applies once, not to each step of the log
         self._facts = SharedValues()
         self._notices: deque[Notice] = deque(maxlen=32)
         self._diverged: set[int] = set()  # the peers for which a divergence warning was printed
@@ -568,9 +569,11 @@ class Member:
         """Return whether a fast-forward must give up, because no peer has current weights. A potential donor restarts the timeout."""
         if self._transfer.potential_donors(others):
             self._request.at = now
+            self._has_waited_for_donor = False
             return False
+        self._has_waited_for_donor |= now > self._request.at + DONOR_SECONDS
         have_ended = bool(others) and all(each.has_ended for each in others.values())
-        return have_ended or now > self._request.at + DONOR_SECONDS
+        return have_ended or self._has_waited_for_donor
 
     @property
     def is_idle(self) -> bool:
@@ -615,6 +618,7 @@ class Member:
         request.is_open = False
         offer, file = self._transfer.take()
         donors = [each for each in self._transfer.potential_donors(others) if not each.has_ended]
+        self._has_waited_for_donor &= not donors
         # Two stragglers must not both let their weights go stale, each expecting to copy the other's.
         can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
         compute = None if replica.has(request.ask.position) else request.compute
