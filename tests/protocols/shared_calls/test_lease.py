@@ -15,7 +15,9 @@ from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import (
     ComputeShards,
     Lease,
+    LeaseEnd,
     LogEntry,
+    NewEntry,
     PeerStatus,
     Replicate,
     ShardingPlan,
@@ -32,24 +34,27 @@ OWNERS = {0: 0, 1: 1, 2: 2}
 class Hosts:
     """Three hosts with a lease. Messages wait while their (sender, receiver) is in `stalled`."""
 
-    def __init__(self, *stalled: tuple[int, int]) -> None:
+    def __init__(self, *stalled: tuple[int, int], num_peers: int = 3) -> None:
+        self.node_leaders = hosts = {slot: slot % 3 for slot in range(num_peers)}
+        self.num_entries_sent = 0
         self.now = 0.0
         self.stalled = set(stalled)
-        self.members = {slot: Member(slot, LeaderOptions(), host=slot) for slot in OWNERS}
+        self.members = {slot: Member(slot, LeaderOptions(), host=host) for slot, host in hosts.items()}
         for slot, member in self.members.items():
-            member.status = PeerStatus((8, 0), host=slot)
-            member.plan = member.leader.plan = ShardingPlan({1: dict.fromkeys(OWNERS, 1.0)})
+            member.status = PeerStatus((8, 0), host=hosts[slot])
+            member.plan = member.leader.plan = ShardingPlan({1: dict.fromkeys(hosts, 1.0)})
             member.leader.make_plan = lambda *_: None  # type: ignore[method-assign]
-            member.leader.record((8, 0), OWNERS, 0.0)
+            member.leader.record((8, 0), hosts, 0.0)
             member.leader._agreement._agreed_signatures.add(1)
-            for peer in OWNERS.keys() - {slot}:
+            for peer in hosts.keys() - {slot}:
                 member.link_up(peer, 0.0)
-                member.receive(peer, PeerStatus((8, 0), host=peer), 0.0)
-            member._receive(0, Lease((8, 0), OWNERS), 0.0)
+                member.receive(peer, PeerStatus((8, 0), host=hosts[peer]), 0.0)
+            member._receive(0, Lease((8, 0), hosts), 0.0)
 
     def report(self, *slots: int, change: Callable[[ShardReport], ShardReport] = lambda same: same) -> None:
+        sizes = dict.fromkeys(self.node_leaders, 4)
         for slot in slots:
-            report = ShardReport(AT, "call", Fingerprint(), 1, dict.fromkeys(OWNERS, 4), (slot,), data=join([b"x"]))
+            report = ShardReport(AT, "call", Fingerprint(), 1, sizes, (slot,), data=join([b"x"]))
             self.members[slot].report(change(report), self.now)
         self.run(0.03)
 
@@ -63,6 +68,7 @@ class Hosts:
                     if (slot, peer) in self.stalled or peer not in self.members:
                         member.outbox.append((peer, message))
                     else:
+                        self.num_entries_sent += isinstance(message, NewEntry | LeaseEnd) and bool(message.data)
                         self.members[peer].receive(slot, message, self.now)
 
     def kill(self, slot: int) -> None:
@@ -101,6 +107,18 @@ def test_a_pass_that_a_silent_host_has_committed_is_not_replicated() -> None:
     hosts.run(0.1)
     assert Replicate not in hosts.decisions()
     assert [each and each.sources for each in hosts.entries()] == [OWNERS] * 3
+
+
+@pytest.mark.parametrize("cut_off", [(), (0, 1)], ids=["to all peers", "only to secondaries"])
+def test_the_last_entry_spreads_with_a_few_messages_per_peer(cut_off: tuple[int, ...]) -> None:
+    hosts = Hosts((5, 0), (5, 1), *((2, each) for each in cut_off), num_peers=30)
+    hosts.report(*range(30))
+    used = hosts.entries()[2]
+    assert used is not None
+    hosts.kill(5)
+    hosts.run(0.05)
+    assert (hosts.entries(), hosts.decisions()) == ([used] * 29, set())
+    assert hosts.num_entries_sent < 6 * 30
 
 
 def test_a_host_that_was_suspended_commits_nothing() -> None:

@@ -332,12 +332,20 @@ class Member:
         self._busy = result.busy
 
     def _receive_lease_end(self, peer: int, end: LeaseEnd, now: float) -> None:
-        """End the lease. If the sender's last entry is new, relay it, because the sender may not reach all peers."""
+        """End the lease. If the sender's last entry is new, relay it, because the sender may not reach all peers.
+
+        Only the leader and the node leaders broadcast it, so that the traffic is not quadratic in the number of peers.
+        """
         self._lease.record_end(peer, end.start, now)
         if end.data and parse_record(end.data)[0] not in self.log:
             result = NewEntry(None, None, end.data)
             self._receive_entry(result, now)
-            self.outbox += [(each, result) for each in self.peers.links - {peer}]
+            receivers = self.peers.links - {peer}
+            leaders = {self.peers.leader(now), *self._lease.terms.node_leaders.values()}
+            if self.slot in leaders:
+                self.outbox += [(each, result) for each in receivers]
+            else:
+                self.outbox += [(each, end) for each in receivers & leaders]
 
     def _receive_all_reduce(self, encoded: bytes, reduce_plan: AllReducePlan, route: Route) -> None:
         """Log the entry of a large all-reduce. If this peer is a participant, make the driver start or refuse it."""

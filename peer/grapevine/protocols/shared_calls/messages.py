@@ -235,7 +235,7 @@ class LeaseEnd(NamedTuple):
 
     Attributes:
         start: Identifies the lease.
-        data: The last `LogEntry` that the sender committed under it, if any.
+        data: The last `LogEntry` that the sender committed under it, if any. Other peers forward a node leader's entry.
     """
 
     start: Position
