@@ -164,9 +164,10 @@ test-gpu: $(VENV)/test-ready
 # Python with the newest torch that is tested. uv installs them, and downloads a Python that is not on the PATH.
 # VERSIONS=newest selects one. SHORT=1 runs only the tests that CI runs. UV_TORCH_BACKEND=cpu avoids the several GB of the CUDA build
 VERSIONS ?= oldest newest
-# frames, bytecode, pathlib, start methods, private names of torch, and one script that resumes
+# frames, bytecode, reference counts, pathlib, start methods, private names of torch, and one script that resumes
 SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_reads or test_folders or pruned_by or test_seeds \
-  or without_the_function_of_torch or resumed_script_decides or test_patching or test_inventory or (a_resumed_run and ring)
+  or without_the_function_of_torch or resumed_script_decides or test_patching or test_inventory or (a_resumed_run and ring) \
+  or weights_are_copied_only
 # all quick tests, and each engine with real processes
 MORE_TESTS := not (slow or processes) or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
   or two_training_loops or two_copies_share_the_batches or trains_alone_with_one or traceback_of_python or test_divided
