@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+#: Call it as `local_time.monotonic()`, because it is rebound. Outside `ignoring_patches`, it follows a virtual clock.
 monotonic: Callable[[], float] = lambda: time.monotonic()  # noqa: E731
 
 

@@ -53,7 +53,7 @@ class DaemonLink:
         has_stream: Whether a streamed all-reduce is in progress.
         view: The last reply.
         outbox: Encoded messages to send with the next request. A function stands for one that waits for the device.
-        has_update: Whether that reply was more than a log entry.
+        has_update: Whether the last reply was a `DaemonReply`. During a lease, most replies are only a log entry.
     """
 
     def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:

@@ -43,7 +43,7 @@ def seen_reads(current: Callable[[], ReadObserver | None]) -> Iterator[None]:
         @wraps(method)
         def new(*args: Any, **options: Any) -> Any:
             nonlocal is_busy
-            if name in METHODS and not is_dynamo_compiling():
+            if name in METHODS and not is_dynamo_compiling():  # a shortcut, since Adam reads one value per parameter
                 outer = sys._getframe(1).f_back  # the caller of the patch's wrapper
                 if is_busy or outer is None or outer.f_code.co_filename in unlogged_files:
                     return method(*args, **options)

@@ -124,10 +124,8 @@ class GradientBuckets:
         for number, table in zip(watched, tables, strict=True):
             table[HOOK_KEY] = self._send_complete_buckets if number in last else self._accumulated.append
         try:
-            yield
-        except BaseException:
-            self._abort()
-            raise
+            with self.abort_on_error():
+                yield
         finally:
             for table in tables:
                 del table[HOOK_KEY]
