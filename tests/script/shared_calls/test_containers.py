@@ -27,6 +27,14 @@ def test_only_changed_containers_are_named_and_all_get_their_items_back() -> Non
     assert (counter, empty, [*queue]) == ({"a": 5}, {}, [1, 2])
 
 
+def test_a_renamed_key_is_a_change() -> None:
+    table = {0: "a"}
+    containers = ContainerSnapshot([table], [])
+    table[1] = table.pop(0)
+    containers.restore()
+    assert table == {0: "a"}
+
+
 def enable_checkpointing(layer: Any, *, is_reentrant: bool = False, package: str = "transformers") -> None:
     """Do what transformers does each time."""
 

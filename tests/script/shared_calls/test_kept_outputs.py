@@ -116,6 +116,34 @@ def test_an_attribute_that_is_constant_at_first_is_not_taken_for_a_mean() -> Non
     torch.testing.assert_close(found, expected)
 
 
+class Classifier(nn.Linear):
+    is_mean = True
+
+    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:  # type: ignore[override]
+        shares = super().forward(x).softmax(1)
+        return shares * x, -shares[:, 0].log().mean() if self.is_mean else shares.mean(0).square().sum()
+
+
+@pytest.mark.parametrize("is_mean", [False, True])
+def test_a_returned_loss_that_is_constant_at_first_stays_sharded_only_if_it_is_a_mean(is_mean: bool) -> None:
+    def train() -> Tensor:
+        torch.manual_seed(0)
+        model = Classifier(4, 4, bias=False)
+        model.is_mean = is_mean
+        optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], 1.0)
+        for _ in range(10):
+            output, loss = model(torch.randn(12, 4))
+            (output.mean() + loss).backward()
+            optimizer.step()
+        return model.weight
+
+    expected = train()
+    with imagined() as cluster:
+        found = train()
+    torch.testing.assert_close(found, expected)
+    assert (cluster.num_divided > 5) == is_mean
+
+
 class Noisy(nn.Linear):
     def forward(self, x: Tensor) -> Tensor:
         z = nn.functional.dropout(super().forward(x))

@@ -38,9 +38,10 @@ class ContainerSnapshot:
         self._length: Any = len if set(map(type, dicts)) <= {dict, OrderedDict} else dict.__len__
         self._sizes = self._current_sizes()
         filled = [*compress(dicts, self._sizes)]
-        self.keys = tuple(chain(*map(dict.keys, filled)))
-        self._views = [*map(dict.values, filled)]
-        self.values = [*chain(*self._views)]
+        key_views, value_views = [*map(dict.keys, filled)], [*map(dict.values, filled)]
+        self._views = [*key_views, *value_views]
+        self.keys = tuple(chain(*key_views))
+        self.values = [*chain(*value_views)]
         self._items = [*chain(*others)]
 
     def _current_sizes(self) -> list[int]:
@@ -49,7 +50,7 @@ class ContainerSnapshot:
     def changes(self) -> Iterator[tuple[Any, Any]]:
         """Yield each container that has changed, with its earlier content."""
         current = chain(*self._views, *self._others)
-        if self._current_sizes() == self._sizes and all(map(is_, current, self.values + self._items)):
+        if self._current_sizes() == self._sizes and all(map(is_, current, chain(self.keys, self.values, self._items))):
             return
         keys = iter(self.keys)
         items = chain(self.values, self._items)
@@ -58,7 +59,8 @@ class ContainerSnapshot:
             is_dict = isinstance(container, dict)
             content = dict(zip(islice(keys, size), old, strict=True)) if is_dict else old
             now = dict.values(container) if is_dict else container
-            if len(now) != size or not all(map(is_same, old, now)):
+            is_renamed = is_dict and not dict.keys(container) >= {*content}
+            if len(now) != size or is_renamed or not all(map(is_same, old, now)):
                 yield container, content
 
     def restore(self) -> None:

@@ -64,8 +64,7 @@ class ShardabilityCheck:
         """
         first = self._try_candidates(before, required_samples)
         if not (attributes := self._sandbox.assigned):
-            # A returned weight penalty must stay sharded on devices that round differently.
-            return first._replace(constant_means=frozenset())
+            return first
         self._sandbox = self._make_sandbox(attributes)
         try:
             second = self._try_candidates(before, required_samples)
