@@ -6,7 +6,7 @@ A large model has thousands of containers. Their items are stored in flat lists,
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, compress, islice
 from operator import is_
@@ -39,7 +39,7 @@ class ContainerSnapshot:
         self._sizes = self._current_sizes()
         filled = [*compress(dicts, self._sizes)]
         key_views, value_views = [*map(dict.keys, filled)], [*map(dict.values, filled)]
-        self._views = [*key_views, *value_views]
+        self._views: list[Iterable[Any]] = [*key_views, *value_views]
         self.keys = tuple(chain(*key_views))
         self.values = [*chain(*value_views)]
         self._items = [*chain(*others)]
