@@ -12,7 +12,7 @@ import math
 import runpy
 from typing import Final
 
-from grapevine.protocols.shared_calls import planning, step_choice
+from grapevine.protocols.shared_calls import planning, state_transfer, step_choice
 from grapevine.protocols.shared_calls.retries import RetryPolicy
 from grapevine.script.shared_calls.profile import budget
 from grapevine.script.shared_calls.profile.step_timer import CONTENTION
@@ -47,6 +47,8 @@ def install() -> None:
         assert vars(module)["RetryPolicy"] in (RetryPolicy, SteadyRetries)
         vars(module).update(RetryPolicy=SteadyRetries)
     budget.ALLOWANCE_SECONDS = math.inf
+    # After a slow transfer, a late peer that falls behind again would wait for longer than a test runs.
+    vars(state_transfer).update(COPY_COST=0.0)
 
 
 if __name__ == "__main__":
