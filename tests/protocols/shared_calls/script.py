@@ -239,8 +239,9 @@ class Script:
         total = AllReduceRequest(
             name, 1, calls[-1].fingerprint, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )
-        if self.job.streams and (opened := self.communicator.open_stream(total, 0)) is not None:
+        if self.job.streams and (opened := self.communicator.open_stream(total, 0, may_defer=True)) is not None:
             self._sleep(seconds / 4)  # the rest of the backward pass
+            opened.on_computed()
             role, vector, link = opened.role(), opened.vector, self.communicator.link
             if role:
                 fill([slot], vector)

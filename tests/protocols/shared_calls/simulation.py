@@ -12,7 +12,7 @@ import random
 import tempfile
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, redirect_stderr, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +22,7 @@ import torch
 from greenlet import greenlet  # type: ignore[import-untyped]
 from torch import Tensor
 
+from grapevine.channel.board import SharedBoard
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.protocols.shared_calls.actions import DownloadState, ReplyToScript, StartAllReduce, StateSaved
@@ -30,6 +31,7 @@ from grapevine.protocols.shared_calls.log import MAX_BYTES, ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import (
     FAILED,
+    CloseWindow,
     Message,
     NewEntry,
     PeerStatus,
@@ -44,6 +46,7 @@ from grapevine.protocols.shared_calls.messages import (
 from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, LogRecord, key_of
 from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.protocols.shared_calls.routes import role_of
+from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.recovery.inventory import Inventory
 from grapevine.script.shared_calls.communicator import Communicator, PeerNotNeeded
@@ -129,10 +132,42 @@ class Simulation(io.TextIOBase):
             finally:
                 for process in self.processes:
                     process.thread.throw()
+                    process.communicator._direct = None  # closes its files
+
+    def current(self) -> Process | None:
+        """Return the process whose script is running, or None in a daemon."""
+        return next((each for each in self.processes if each.thread is greenlet.getcurrent()), None)
+
+    def _patched_boards(self) -> AbstractContextManager[object]:
+        """Boards are real, but a script waits for its inbox in virtual time."""
+        real_wait, real_send = SharedBoard.wait, SharedBoard.send
+        waiting: dict[int, Callable[[], bool]] = {}
+        scripts: dict[int, Process] = {}
+
+        def wake(number: int) -> None:
+            if waiting.pop(number, None):
+                self.at(self.now + 1e-4, scripts.pop(number).resume)
+
+        def wait(board: SharedBoard, rank: int, seconds: float) -> bool:
+            has_message = partial(real_wait, board, rank, 0.0)
+            if not has_message() and (process := self.current()):
+                number = next(self._numbers)
+                waiting[number], scripts[number] = has_message, process
+                self.at(self.now + seconds, partial(wake, number))
+                process.thread.parent.switch()
+            return has_message()
+
+        def send(board: SharedBoard, rank: int, data: bytes) -> None:
+            real_send(board, rank, data)
+            for number in [number for number, has_message in waiting.items() if has_message()]:
+                wake(number)
+
+        return patch.multiple(SharedBoard, wait=wait, send=send)
 
     @contextmanager
     def _patched(self) -> Iterator[None]:
         with ExitStack() as stack:
+            stack.enter_context(self._patched_boards())
             folder = stack.enter_context(tempfile.TemporaryDirectory())
             stack.enter_context(patch("tempfile.tempdir", folder))
             stack.enter_context(patch("time.monotonic", lambda: self.now))
@@ -164,6 +199,10 @@ class Process:
                 else ReplicatedLog(max_bytes=simulation.log_bytes)  # as with a full disk
             ),
         )
+        self.windows: DirectWindows = (
+            DirectWindows(SharedBoard.create) if slot == machine else simulation.running[machine].windows
+        )
+        self.windows.add(self.member, simulation.now)
         self.links: dict[int, _Link] = {}
         self.paused_until = {"script": 0.0, "daemon": 0.0}
         self.had_donor = False
@@ -240,10 +279,10 @@ class Process:
         self._simulation.at(self._simulation.now + 1e-4, partial(self.handle, partial(self._ask, data)))
 
     def poll(self, timeout: float | None) -> bool:
-        while not self._replies:
+        while not self._replies and timeout is None:
             self._is_waiting = True
             self.thread.parent.switch()
-        return True
+        return bool(self._replies)
 
     def recv_bytes(self) -> bytes:
         return self._replies.popleft()
@@ -281,6 +320,7 @@ class Process:
         return simulation.now > max(since) + 0.5
 
     def _leave(self, *, is_silent: bool = False) -> None:
+        self.windows.remove(self.member, self._simulation.now)
         if not is_silent and self.links:
             self.member.leave(self._simulation.now)
             self._execute()
@@ -321,7 +361,12 @@ class Process:
 
     def receive(self, sender: Process, message: Message) -> None:
         if sender.slot in self.links and self.links[sender.slot].peer is sender:
-            self.handle(lambda: self.member.receive(sender.slot, message, self._simulation.now))
+            self.handle(partial(self._receive, sender, message))
+
+    def _receive(self, sender: Process, message: Message) -> None:
+        if sender.machine != self.machine:
+            self.windows.close(self._simulation.now)
+        self.member.receive(sender.slot, message, self._simulation.now)
 
     def _ask(self, data: bytes) -> None:
         ask = decode(data)
@@ -329,6 +374,10 @@ class Process:
             if self._stream is not None:
                 self._simulation.posted.setdefault((self._stream, self.slot), self._vector.clone())
             return
+        if isinstance(ask, CloseWindow):
+            self.windows.close(self._simulation.now)
+            return
+        self.windows.collect(self._simulation.now)
         if isinstance(ask, ShardReport):
             self._simulation.note(f"{self.slot} reports {ask.position}")
             self.member.report(ask, self._simulation.now)
@@ -346,10 +395,12 @@ class Process:
         if due == self._tick_at:
             self._tick_at = -1.0
             self.member.peers.delay = 2 * self._simulation.delay
+            self.windows.collect(self._simulation.now)
             self.member.tick(self._simulation.now)
 
     def _execute(self) -> None:
         member, simulation = self.member, self._simulation
+        self.windows.update(member, simulation.now)
         self.member.trim()
         messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
         for slot, message in messages:
@@ -377,7 +428,7 @@ class Process:
         has_vector = total is not None and total.numel() <= self._vector.numel()
         if total is not None and has_vector:
             self._vector[: len(total)] = total
-        self._write(reply.view._replace(has_vector=has_vector))
+        self._write(reply.view._replace(has_vector=has_vector, board=self.windows.address))
 
     def _write(self, message: Message) -> None:
         self._replies.append(encode(message))

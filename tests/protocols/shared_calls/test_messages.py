@@ -27,6 +27,7 @@ EXAMPLES: list[Message] = [
     SHARDS._replace(size=1 << 20, data=b""),
     m.ComputeShards((2, 0), {0: 3, 1: 3}, (0, 1)),
     m.StreamProgress(-1),
+    m.CloseWindow(),
     m.NewEntry(
         AllReducePlan(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)
     ),
@@ -55,7 +56,7 @@ EXAMPLES: list[Message] = [
     m.Probe(0, 0.5, bytes(10)),
     m.Notice("a sentence"),
     m.ScriptRequest((2, 0), "entry", costs=COSTS, totals=m.ScriptTotals(loss=1.0), data=b"x"),
-    m.DaemonReply(offer=m.StateOffer((2, 1), 100), save_after=(1,), data=b"x"),
+    m.DaemonReply(offer=m.StateOffer((2, 1), 100), save_after=(1,), board=m.BoardAddress((0, 1), ("a",)), data=b"x"),
 ]
 
 

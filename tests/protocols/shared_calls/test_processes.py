@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -59,6 +60,28 @@ for step in range(int(sys.argv[1])) if sys.argv[1:] else open_end.steps(5):
     print("step", step, time.time(), "shard" if has_shard else "")
 samples = [each.flatten()[-3:].tolist() for state in (model.state_dict(), average.state_dict(), best) for each in state.values()]
 print("result", json.dumps(history + sum(samples, [])))
+"""
+#: Precedes SCRIPT. When an additional peer has taken the last permit of a direct all-reduce, and before it announces that, it runs FAULT.
+DIRECT_FAULT: Final = """
+import os, signal, time
+from grapevine.channel.board import SharedBoard
+from grapevine.protocols.shared_calls import direct
+
+def exchange(self, report, request_close, original=direct.Participant.exchange):
+    global is_armed
+    is_armed = self.rank == 2 and report.size and self.index > 1
+    time.sleep(0.03 if is_armed else 0)
+    report = report._replace(obstacle="" if "FAULT" in os.environ else " recovered")
+    if reports := original(self, report, request_close):
+        print("direct", len(reports), *(each.obstacle for each in reports.values()))
+    return reports
+
+def send(self, rank, data, original=SharedBoard.send):
+    if is_armed and "FAULT" in os.environ:
+        exec(os.environ.pop("FAULT"))
+    original(self, rank, data)
+
+direct.Participant.exchange, SharedBoard.send = exchange, send
 """
 RUN: Final = ("run", "--metrics-port", "-1", "--full-precision")
 
@@ -130,3 +153,20 @@ def test_the_processes_of_one_machine_add_up_large_gradients(machine: Start) -> 
     output = machine(*RUN, "--local", "3", "train.py", "40").finish()
     assert_as_python(machine, [output], "40")
     assert own_share(output) < 70, output
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(sys.platform != "linux", reason="a board needs Linux")
+@pytest.mark.parametrize(
+    ("fault", "afterwards"),
+    [("os.kill(os.getpid(), signal.SIGKILL)", "2"), ("time.sleep(2)", "3 +recovered")],
+    ids=["kill", "pause"],
+)
+def test_direct_exchanges_resume_after_a_fault_within_one(
+    machine: Start, open_end: OpenEnd, tmp_path: Path, fault: str, afterwards: str
+) -> None:
+    (tmp_path / "direct.py").write_text(DIRECT_FAULT + SCRIPT)
+    run = machine(*RUN, "--local", "3", "direct.py", FAULT=fault)
+    run.wait_for_more(f"^direct {afterwards}", 10)
+    open_end.end()
+    assert_as_python(machine, [run.finish()])

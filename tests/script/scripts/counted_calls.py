@@ -52,4 +52,6 @@ for depth in map(int, sys.argv[1:]):
         stats = profile.getstats()
         kind = "sharded" if any(each.code is ModuleCall.shard.__code__ for each in stats) else "full"
         num_requests = sum(each.callcount for each in stats if each.code is Communicator._request.__code__)
+        num_direct = sum(each.callcount for each in stats if each.code is link.DaemonLink.add_direct.__code__)
+        print(f"depth {depth}: {num_direct} direct exchanges")
         print(f"depth {depth} {kind}: {num_requests} requests, {sum(each.callcount for each in stats)} calls")

@@ -1,6 +1,7 @@
 """Bounds the Python overhead of a sharded step by its function calls, which do not depend on the load of the machine."""
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -33,3 +34,4 @@ def test_a_steady_step_adds_few_function_calls(machine: Start) -> None:
         num_requests, num_calls = cheapest_step(cluster, depth, "sharded")
         extra = num_calls - cheapest_step(alone, depth, "full")[1]
         assert extra <= limit + MAX_CALLS_PER_REQUEST * num_requests, cluster
+        assert num_requests or sys.platform != "linux" or f"depth {depth}: 2 direct exchanges" in cluster, cluster

@@ -26,6 +26,7 @@ from grapevine.daemon.shared_calls.sums import CallReducer
 from grapevine.protocols.shared_calls.actions import Action, DownloadState, ReplyToScript, StartAllReduce, StateSaved
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import (
+    CloseWindow,
     DaemonReply,
     Message,
     NewEntry,
@@ -38,6 +39,7 @@ from grapevine.protocols.shared_calls.messages import (
     decode,
     encode,
 )
+from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.system.run_queue import waited_seconds
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
@@ -62,6 +64,7 @@ class CallDriver:
         member: The protocol's state machine.
         transport: The connections to other peers.
         neighbors: The drivers of this daemon by peer id, which are reached without the network. This driver adds itself.
+        windows: Controls the direct exchanges between the scripts of these drivers.
         addresses: The addresses of all peers.
         on_totals: Called with the script's previous and current totals.
         changes: Logs changes of the leader and the plan.
@@ -78,6 +81,7 @@ class CallDriver:
         member: Member,
         transport: Transport,
         neighbors: dict[int, CallDriver],
+        windows: DirectWindows,
         addresses: Mapping[int, str],
         on_totals: Callable[[ScriptTotals, ScriptTotals], object],
         changes: PlanEvents,
@@ -89,6 +93,7 @@ class CallDriver:
         self._is_closed = False
         self._transport = transport
         self._neighbors = neighbors
+        self._windows = windows
         self._addresses = addresses
         self._on_totals = on_totals
         self._changes = changes
@@ -109,6 +114,7 @@ class CallDriver:
         self._saved_at = 0.0
         self._delays: deque[float] = deque(maxlen=NUM_DELAYS)
         neighbors[member.slot] = self
+        windows.add(member, self._event_loop.time())
 
     async def resume(self) -> None:
         """Continue from the newest of `checkpoints`, if any. Call this before `serve`. Raises ConfigError."""
@@ -125,6 +131,7 @@ class CallDriver:
         if self._is_closed:
             return
         self.sums.leave_stream()
+        self._windows.remove(self.member, self._event_loop.time())
         self.member.leave(self._event_loop.time())
         self._flush()
         self._is_closed = True
@@ -165,6 +172,7 @@ class CallDriver:
 
     def receive(self, peer: int, data: bytes) -> str:
         """Handle a message of another peer. Return "" if it is valid, otherwise what is wrong with it."""
+        self._windows.close(self._event_loop.time())
         try:
             self._receive(peer, decode(data))
         except ValueError:
@@ -183,7 +191,11 @@ class CallDriver:
         if isinstance(ask, StreamProgress):
             self.sums.fill(ask)
             return
+        if isinstance(ask, CloseWindow):
+            self._windows.close(self._event_loop.time())
+            return
         assert isinstance(ask, ScriptRequest | ShardReport)
+        self._windows.collect(self._event_loop.time())
         self.sums.leave_stream()
         self.sums.forget_before(ask.position)
         self.sums.dtype = torch.bfloat16 if ask.is_bfloat16 else torch.float32
@@ -209,6 +221,7 @@ class CallDriver:
         now = self._event_loop.time()
         peers = self.member.peers
         self._timer = None
+        self._windows.collect(now)
         peers.local = set(self._neighbors)
         leader = peers.leader(now)
         self._changes.report_leader(leader, self.totals.steps)
@@ -229,6 +242,7 @@ class CallDriver:
     def _flush(self) -> None:
         """Send the protocol's pending messages, execute its actions, and schedule the next tick."""
         member = self.member
+        self._windows.update(member, self._event_loop.time())
         messages, member.outbox = member.outbox, []
         actions, member.actions = member.actions, []
         encoded: dict[int, bytes] = {}  # a broadcast is encoded only once
@@ -261,10 +275,10 @@ class CallDriver:
             case StateSaved(offer) if self.checkpoints is not None:
                 self.checkpoints.save(action, self.state if offer.num_bytes else None)
             case ReplyToScript(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
-                reply = partial(self._write, encode(view._replace(has_vector=True)))
+                reply = partial(self._write, encode(view._replace(has_vector=True, board=self._windows.address)))
                 self.sums.deliver(sum_at, reply, is_short=len(view.data) <= INLINE_BYTES)
             case ReplyToScript(view):
-                self._reply(view)
+                self._reply(view._replace(board=self._windows.address))
             case NewEntry():
                 self._reply(action)
 

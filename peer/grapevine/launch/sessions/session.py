@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
+from grapevine.channel.board import SharedBoard
 from grapevine.channel.messages import DEFAULT_ENGINE_OFFSET, DaemonFailed, Joined, LeftCluster, PeerCountChanged
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.shared_batches.checkpoints import LoopCheckpoints
@@ -37,6 +38,7 @@ from grapevine.protocols.shared_calls.log import TAIL_BYTES, ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import ScriptTotals
 from grapevine.protocols.shared_calls.replica import LogReplica
+from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.security.keyring import find_keyring, is_loopback
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
@@ -256,6 +258,7 @@ class Sharing:
         self._request = request
         self._neighbors: dict[int, StepDriver] = {}
         self._callings: dict[int, CallDriver] = {}
+        self._windows = DirectWindows(SharedBoard.create)
         self._store = LogStore()
         self._min_peers = request.min_peers
         self._number = secrets.randbits(52)  # of this host
@@ -301,6 +304,7 @@ class Sharing:
             member,
             host.transport,
             self._callings,
+            self._windows,
             host.control.neighbors.addresses,
             count,
             PlanEvents(host.peer, host.control.spans),

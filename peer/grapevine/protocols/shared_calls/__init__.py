@@ -8,7 +8,8 @@ A leader collects the shards of the next entry, and reassigns those of straggler
 worth sharding (planning.py). A peer that is behind fast-forwards: its script reads results from the log instead of computing them
 (member.py), and then loads the weights of another peer (state_transfer.py).
 
-While all peers agree and are punctual, each host commits the entries by itself (lease.py).
+While all peers agree and are punctual, each host commits the entries by itself (lease.py). On a single host, the scripts do so without
+their daemon (direct.py).
 
 Any peer can compute any entry by itself, so no step needs a quorum. A lost leader, a network partition or a missing entry only costs time.
 Fingerprints detect peers whose weights or data diverged (fingerprints.py).

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from operator import attrgetter
 from typing import Final
 
 import numpy as np
@@ -26,6 +27,8 @@ IDLE_SECONDS: Final = 1.0
 #: always gets at least MIN_GRACE_SECONDS.
 GRACE: Final = 1.5
 MIN_GRACE_SECONDS: Final = 0.15
+
+_operation_of: Final = attrgetter("name", "size", "is_streamed", "num_exact", "is_bfloat16")
 
 
 class ShardCollector:
@@ -233,6 +236,13 @@ def merge(reference: ShardReport, reports: Mapping[int, ShardReport], sources: d
     return LogEntry(position, name, fingerprint, shard_sizes, sources, bool(reference.size), 0.0, gap, data)
 
 
+def merge_unanimous(reports: Mapping[int, ShardReport]) -> LogEntry:
+    """Build the entry of unanimous reports. Its `gap` is the longest time that a peer was busy, so it needs no clock."""
+    first = reports[min(reports)]
+    busy = max([each.busy for each in reports.values()])
+    return merge(first, reports, {shard: shard for shard in first.shard_sizes}, busy)
+
+
 def is_unanimous(reports: Mapping[int, ShardReport]) -> bool:
     """Return whether the reports leave nothing to decide: they all match, and each shard is finite and comes from its owner."""
     first = reports[min(reports)]
@@ -248,8 +258,7 @@ def is_unanimous(reports: Mapping[int, ShardReport]) -> bool:
 
 def _agree(one: ShardReport, other: ShardReport) -> bool:
     """Return whether two reports describe the same operation, with matching fingerprints."""
-    vectors = ((each.name, each.size, each.is_streamed, each.num_exact, each.is_bfloat16) for each in (one, other))
-    return len({*vectors}) == 1 and not one.fingerprint.difference(other.fingerprint)
+    return _operation_of(one) == _operation_of(other) and not one.fingerprint.difference(other.fingerprint)
 
 
 def is_valid(shards: ShardReport) -> bool:

@@ -129,9 +129,14 @@ class Leader:
     def add(self, peer: int, shards: ShardReport, now: float) -> None:
         """Record a peer's report. Call `proceed` afterwards, unless the lease lasts and passed nothing on."""
         if (reports := self.lease.add(peer, shards, now)) is not None and not shards.is_copy:
-            self.record(shards.position, reports, now)
-            self._record_seconds(shards, max(each.seconds for each in reports.values()))
-            self._agreement.conclude(reports, {}, self.plan)
+            self.record_unanimous(reports, now)
+
+    def record_unanimous(self, reports: Mapping[int, ShardReport], now: float) -> None:
+        """Record an entry that was committed under this peer's lease."""
+        own = reports[self._slot]
+        self.record(own.position, reports, now)
+        self._record_seconds(own, max(each.seconds for each in reports.values()))
+        self._agreement.conclude(reports, {}, self.plan)
 
     def record(self, position: Position, punctual: Iterable[int], now: float) -> None:
         """Record that an entry was committed, here or on another host, and which peers reported in time."""

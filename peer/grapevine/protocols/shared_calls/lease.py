@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from grapevine.protocols.shared_calls.exchange import GRACE, MIN_GRACE_SECONDS, is_unanimous, merge
+from grapevine.protocols.shared_calls.exchange import GRACE, MIN_GRACE_SECONDS, is_unanimous, merge_unanimous
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     Lease,
@@ -50,6 +50,7 @@ class LeaseHolder:
         is_active: Whether it still lasts.
         leader: The peer that granted it.
         in_doubt: The position for which this peer sent copies and has no entry, if any.
+        met_at: The position at which the reports of all peers matched, until another report arrives.
         round_trip: The round-trip time to the farthest host. The caller updates it.
         for_leader: The (sender, report, time of arrival) that this peer must decide as the leader. The caller drains it.
     """
@@ -57,6 +58,7 @@ class LeaseHolder:
     def __init__(self, slot: int, send: Callable[[int, Message], object]) -> None:
         self.terms = Lease((), {slot: slot})
         self.is_active = False
+        self.met_at: Position | None = None
         self.round_trip = 0.0
         self.for_leader: list[tuple[int, ShardReport, float]] = []
         self._slot = slot
@@ -115,6 +117,7 @@ class LeaseHolder:
     def add(self, peer: int, report: ShardReport, now: float) -> dict[int, ShardReport] | None:
         """Handle any peer's report. If that commits an entry, return all its reports."""
         position = report.position
+        self.met_at = None
         is_expected = peer in self.terms.node_leaders and report.is_copy != (self._slot == self.leader)
         if not is_expected or not report.shard_sizes or position <= self._completed:
             self.end(now)
@@ -143,20 +146,25 @@ class LeaseHolder:
         if not is_unanimous(reports):
             self.end(now)
             return None
-        self._completed = position
-        self._num_completed += 1
+        self.count(position)
+        self.met_at = position if len(self._pending) == 1 else None
         first = reports[self.leader]
         if 4 * first.size > SMALL_BYTES:
             self._hand_over(position)
             return None
         del self._pending[position]
-        busy = max(each.busy for each in reports.values())
-        self._last_entry = encode(merge(first, reports, {shard: shard for shard in first.shard_sizes}, busy))
-        result = NewEntry(None, None, self._last_entry, busy)
+        entry = merge_unanimous(reports)
+        self._last_entry = encode(entry)
+        result = NewEntry(None, None, self._last_entry, entry.gap)
         for peer, node_leader in self.terms.node_leaders.items():
             if node_leader == self._slot:
                 self._send(peer, result)
         return reports
+
+    def count(self, position: Position) -> None:
+        """Record that the reports of all peers matched at this position."""
+        self._completed = position
+        self._num_completed += 1
 
     def _hand_over(self, position: Position) -> None:
         arrivals = self._pending.pop(position)
@@ -191,6 +199,7 @@ class LeaseHolder:
         if not self.is_active:
             return
         self.is_active = False
+        self.met_at = None
         self._ended_at = now
         self._ended[self._slot] = self.terms.start
         for position in sorted(self._pending):

@@ -7,7 +7,7 @@ state to a peer with stale weights.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 
 from grapevine.allreduce.decision import AllReducePlan
@@ -49,7 +49,7 @@ from grapevine.protocols.shared_calls.messages import (
 from grapevine.protocols.shared_calls.peers import PeerTable
 from grapevine.protocols.shared_calls.planning import may_change
 from grapevine.protocols.shared_calls.probing import NUM_PARTS, PROBE_BYTES
-from grapevine.protocols.shared_calls.records import parse_record
+from grapevine.protocols.shared_calls.records import LogRecord, parse_record
 from grapevine.protocols.shared_calls.replica import LogReplica, before
 from grapevine.protocols.shared_calls.request import OpenRequest, WaitReason
 from grapevine.protocols.shared_calls.shared_values import SharedValues
@@ -170,6 +170,24 @@ class Member:
             request.sent_to = self._lease.leader
             self._lease.send(request.sent_to, shards._replace(serial=self._replica.serial))
         self._proceed_in_lease(now)
+
+    def record_direct(self, record: LogRecord, reports: Mapping[int, ShardReport], now: float) -> None:
+        """Log an entry that the scripts have exchanged directly. It counts as a heartbeat, like the messages that it replaces."""
+        position = reports[self.slot].position
+        leader = self._lease.leader
+        self.log.put(record)
+        self.status = self.status._replace(position=max(position, self.status.position))
+        if self.slot == leader:
+            self._lease.count(position)
+            self.leader.record_unanimous(reports, now)
+        for peer in self.peers.statuses.keys() & (reports if self.slot == leader else {leader}):
+            self.peers.record_heartbeat(peer, now)
+            self._publisher.reached.add(peer)
+
+    @property
+    def needs_request(self) -> bool:
+        """Whether the script's next exchange needs a complete reply, because there is no lease or the daemon has an update."""
+        return not self._lease.is_active or bool(self._notices or self._state_requests)
 
     def resume(self, facts: Iterable[SharedValue], frontier: Position, position: Position, file: str) -> None:
         """Resume from a checkpoint. Call this before the script's first request, after loading the entries into `log`.
@@ -321,9 +339,8 @@ class Member:
         """Log an entry. During a lease, pass it straight to the script, unless the script needs a complete reply."""
         position, record = parse_record(result.data)
         request = self._request
-        is_routine = self._lease.is_active and self._script_lease is self._lease.terms and position not in self.log
-        has_update = self._notices or self._state_requests
-        if is_routine and request.is_brief and request.waits_for(position) and not has_update:
+        is_routine = not self.needs_request and self._script_lease is self._lease.terms and position not in self.log
+        if is_routine and request.is_brief and request.waits_for(position):
             request.is_open = False
             self.actions.append(result)
         self.log.put(record)

@@ -564,6 +564,22 @@ class StreamProgress(NamedTuple):
     stop: Number
 
 
+class CloseWindow(NamedTuple):
+    """From a script whose direct exchange takes too long (direct.py). The daemon answers on the board."""
+
+
+class BoardAddress(NamedTuple):
+    """Where the scripts of one daemon exchange directly.
+
+    Attributes:
+        peers: Their sorted ids.
+        files: The board's shared memory and pipes.
+    """
+
+    peers: tuple[Number, ...]
+    files: tuple[str, ...]
+
+
 class DaemonReply(NamedTuple):
     """The daemon's reply to its script. A donor is a running peer that can send its training state, now or later.
 
@@ -594,6 +610,7 @@ class DaemonReply(NamedTuple):
         group: The process group between hosts for the all-reduce that starts now.
         has_lease: Whether the script may send a `ShardReport` without a `ScriptRequest`. It counts as the next request, and the
             answer is only a `NewEntry` if the daemon has no other update.
+        board: The board for direct exchanges, if any.
         number: The sequence number of the request.
         data: Encoded messages, packed by `join`: the next entries, and any `ComputeShards`, `Replicate`,
             `BroadcastWeights`, `SharedValue` or `Notice`.
@@ -623,6 +640,7 @@ class DaemonReply(NamedTuple):
     has_original_donor: bool = False
     group: GroupPlan | None = None
     has_lease: bool = False
+    board: BoardAddress | None = None
     number: Number = 0
     data: Data = b""
 
@@ -642,7 +660,7 @@ PeerMessage: TypeAlias = (
     | BroadcastWeights
     | FingerprintReport
 )
-LocalMessage: TypeAlias = ScriptRequest | DaemonReply | StreamProgress
+LocalMessage: TypeAlias = ScriptRequest | DaemonReply | StreamProgress | CloseWindow
 Message: TypeAlias = PeerMessage | LocalMessage
 _HEADERS: Final = ProtobufEncoding[PeerMessage]("grapevine.v1.shared_calls.Envelope", PeerMessage, payload="data")
 _LOCAL_HEADERS: Final = Encoding[LocalMessage](LocalMessage)
@@ -669,7 +687,7 @@ def decode(data: bytes) -> Message:
         raise ValueError("invalid message")
     if prefix == _LOCAL_PREFIX:
         local = _LOCAL_HEADERS.decode(data[8:end])
-        return local if isinstance(local, StreamProgress) else local._replace(data=data[end:])
+        return local if isinstance(local, StreamProgress | CloseWindow) else local._replace(data=data[end:])
     message = _HEADERS.decode(data[8:end], data[end:])
     if isinstance(message, LogEntry) and not (
         message.position and _has_valid_shards(message.shard_sizes, message.sources)

@@ -67,13 +67,16 @@ class AllReduceRequest(NamedTuple):
 
 
 class StreamedAllReduce(NamedTuple):
-    """An all-reduce that was announced to the leader while its vector is still being filled.
+    """An all-reduce that begins while its vector is still being filled.
 
     Attributes:
         vector: The buffer, in memory shared with the daemon.
         role: Waits for the leader's answer and returns this peer's role. It returns "" if the vector already holds the result, and
             None if the peers must fall back to `all_reduce`. Call it before the next request, and before using the vector.
+        on_computed: Call it when this peer's contribution is complete. If `role` was not needed by then, the scripts of a single
+            host can all-reduce directly.
     """
 
     vector: Tensor
     role: Callable[[], Role | None]
+    on_computed: Callable[[], object]

@@ -18,8 +18,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-from functools import cache
+from contextlib import AbstractContextManager, suppress
 from multiprocessing.connection import Connection
 from typing import Final, Literal
 
@@ -31,6 +30,7 @@ from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     START,
+    BoardAddress,
     BroadcastWeights,
     ComputeShards,
     FingerprintReport,
@@ -52,6 +52,7 @@ from grapevine.protocols.shared_calls.messages import (
 from grapevine.script import local_time
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.all_reduce_request import RATIO_SEPARATOR, AllReduceRequest, StreamedAllReduce
+from grapevine.script.shared_calls.direct_link import DirectLink
 from grapevine.script.shared_calls.drift import DriftDetector
 from grapevine.script.shared_calls.link import REPORT_SECONDS, DaemonLink
 from grapevine.script.shared_calls.mismatch import MismatchPolicy, verify_checkpoint
@@ -131,6 +132,8 @@ class Communicator:
         self.depth = 0  # the number of open `inside` blocks
         self._mismatches = MismatchPolicy(slot, self.drift, adopts=adopts)
         self._fingerprint_sent_at = -math.inf
+        self._board: BoardAddress | None = None
+        self._direct: DirectLink | None = None
         self.last_exchange_at = local_time.monotonic()  # when the last exchange ended
 
     @property
@@ -213,6 +216,10 @@ class Communicator:
         if not self.link.has_update:
             return answers
         view = self.link.view
+        if view.board != self._board:
+            self._board, self._direct = view.board, None
+            with suppress(OSError):  # all exchanges then pass through the daemon
+                self._direct = None if view.board is None else DirectLink(view.board, self.slot)
         if view.was_idle:
             self.profiler.breakdown.divert("waiting", math.inf)
         if view.stop == "needless":
@@ -225,10 +232,48 @@ class Communicator:
         self.on_reply()
         return answers
 
-    def _send(self, shards: ShardReport) -> None:
+    def _send(self, shards: ShardReport, *, renews: bool = False) -> None:
+        """Send a report to the daemon. `renews` adds this peer's status even if that is not due."""
+        link = self.link
+        if self._direct is not None:
+            self._direct.leave(shards.position)
         shards = shards._replace(busy=max(local_time.monotonic() - self.last_exchange_at, 0.0))
-        if not (self.is_up_to_date and self.link.send_in_lease(shards, self.profiler.reported_at)):
-            self.link.send(self._request(shards.position), shards)
+        if self.is_up_to_date and link.has_lease and not (renews or link.is_renewal_due(self.profiler.reported_at)):
+            link.send_in_lease(shards)
+        else:
+            link.send(self._request(shards.position), shards)
+
+    def _direct_for(self, shards: ShardReport, vector: Tensor | None) -> DirectLink | None:
+        """Return the link to the other scripts, if this report may bypass the daemon."""
+        direct = self._direct
+        return (
+            direct
+            if direct and self.is_up_to_date and self.link.has_lease and direct.can_carry(shards, vector)
+            else None
+        )
+
+    def _submit(
+        self, shards: ShardReport, vector: Tensor | None, what: Literal["results", "gradients"]
+    ) -> list[Message]:
+        """Submit a complete contribution, directly if possible, and return the answers. `vector` is that of a large all-reduce."""
+        direct = self._direct_for(shards, vector)
+        # A renewal waits for a small exchange, which costs the daemon least.
+        if direct is not None and (vector is not None or not self.link.is_renewal_due(self.profiler.reported_at)):
+            breakdown = self.profiler.breakdown
+            busy = max(local_time.monotonic() - self.last_exchange_at, 0.0)
+            with breakdown.on(f"link {what}"):
+                try:
+                    entry = direct.exchange(shards._replace(busy=busy), vector, self.link.request_close)
+                except (EOFError, ConnectionError):  # `_answers` handles the loss of the daemon
+                    entry = None
+                breakdown.divert("waiting", math.inf if entry is None else entry.gap - busy)
+            if entry is not None:
+                self.link.add_direct(entry, has_vector=vector is not None)
+                self.last_exchange_at = local_time.monotonic()
+                return []
+        # One script's renewal sends all of them to the daemon, so they renew together.
+        self._send(shards, renews=direct is not None)
+        return self._await_exchange(what)
 
     def _await_exchange(self, what: Literal["results", "gradients"]) -> list[Message]:
         """Wait for the answers to this peer's contribution, and split the wait into straggler time and communication time.
@@ -417,7 +462,9 @@ class Communicator:
             shards = (
                 reduction.shards(position) if entry is None else reduction.shards(position)._replace(shard_sizes={})
             )
-            answer = self._exchange(shards, contribute, "gradients" if reduction.are_gradients else "results")
+            answer = self._exchange(
+                shards, contribute, "gradients" if reduction.are_gradients else "results", None if is_small else vector
+            )
             entry = answer if isinstance(answer, LogEntry) else None
             has_vector = self.link.view.has_vector
         if entry is not None and self._accepts_all_reduce(entry, reduction, has_sum=has_vector or bool(entry.data)):
@@ -439,6 +486,7 @@ class Communicator:
         takes_part: bool = True,
         offer: GroupOffer | None = None,
         on_group: Callable[[GroupPlan], object] = lambda _: None,
+        may_defer: bool = False,
     ) -> StreamedAllReduce | None:
         """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `all_reduce`.
 
@@ -448,6 +496,7 @@ class Communicator:
             takes_part: False to decline the streamed all-reduce.
             offer: This peer's offer to join a process group across hosts.
             on_group: Called with the leader's answer to the offer, if there is one.
+            may_defer: Whether the announcement may wait until the vector is complete, so that a direct exchange can replace it.
         """
         position = self.positions.next_all_reduce()
         entry = self.lookup(position, will_exchange=True)
@@ -458,13 +507,29 @@ class Communicator:
         if vector is None:
             return None
         own = (self.slot,) if self.slot in reduction.rows and takes_part and not is_decided else ()
-        self._send(
-            reduction.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer)
-        )
+        report = reduction.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer)
+        # A peer without a shard has no backward pass. It would report at once, and the others would seem late.
+        may_defer = may_defer and bool(own) and len(reduction.rows) == self.link.view.num_machines
+        is_deferred = may_defer and (direct := self._direct_for(report, vector)) is not None and direct.is_open()
+        if not is_deferred:
+            self._send(report)
+        roles: list[Role | None] = []
 
-        @cache
+        def on_computed() -> None:
+            if is_deferred and not roles:
+                reduction.fill(own, vector)
+                self._submit(report, vector, "gradients")
+                roles.append(read_role())
+
         def role() -> Role | None:
-            self._await_exchange("gradients")
+            if not roles:
+                if is_deferred:
+                    self._send(report)
+                self._await_exchange("gradients")
+                roles.append(read_role())
+            return roles[0]
+
+        def read_role() -> Role | None:
             self.profiler.gap()
             view = self.link.view
             entry = self.link.entry(position)
@@ -475,7 +540,7 @@ class Communicator:
             )
             return view.role if has_sum else None
 
-        return StreamedAllReduce(vector, role)
+        return StreamedAllReduce(vector, role, on_computed)
 
     def _shared_vector(self, reduction: AllReduceRequest) -> Tensor | None:
         """Return a buffer that is shared with the daemon, or None. This peer leaves the cluster if the allocation fails."""
@@ -507,6 +572,7 @@ class Communicator:
         shards: ShardReport,
         contribute: Callable[[ShardReport], ShardReport],
         waits_for: Literal["results", "gradients"],
+        vector: Tensor | None = None,
     ) -> LogEntry | Replicate | None:
         """Contribute this peer's shard, and any shards that the leader reassigns to it, until the leader decides the outcome."""
         own_shards = (self.slot,) if self.slot in shards.shard_sizes else ()
@@ -520,8 +586,7 @@ class Communicator:
             computed.update(request.shards)
             began = local_time.monotonic()
             own = contribute(shards._replace(shard_sizes=request.shard_sizes, shards=request.shards))
-            self._send(own._replace(seconds=seconds + local_time.monotonic() - began))
-            answers = self._await_exchange(waits_for)
+            answers = self._submit(own._replace(seconds=seconds + local_time.monotonic() - began), vector, waits_for)
             if not answers:
                 break
             replicate = next((each for each in answers if isinstance(each, Replicate)), None)

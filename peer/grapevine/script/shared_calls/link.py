@@ -14,6 +14,7 @@ from torch import Tensor
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.protocols.shared_calls.messages import (
     FAILED,
+    CloseWindow,
     DaemonReply,
     LogEntry,
     Message,
@@ -113,18 +114,40 @@ class DaemonLink:
                     )
                 )
 
-    def send_in_lease(self, report: ShardReport, renewed_at: float) -> bool:
-        """Send a report without a request, if there is a lease and no renewal is due. Return whether it was sent."""
+    @property
+    def has_lease(self) -> bool:
+        """Whether a report needs no request, unless a renewal is due."""
+        return self.view.has_lease and self.is_idle and not self._new_file
+
+    def is_renewal_due(self, renewed_at: float) -> bool:
         now = local_time.monotonic()
         interval = min(max((now - self._leased_at) / 2, MIN_RENEWAL_SECONDS), MAX_RENEWAL_SECONDS)
-        if now >= renewed_at + interval or self._new_file or not (self.view.has_lease and self.is_idle):
-            return False
+        return now >= renewed_at + interval
+
+    def send_in_lease(self, report: ShardReport) -> None:
+        """Send a report without a request."""
         self._number += 1
         self._is_brief = True
         self.position = report.position
         with suppress(OSError):
             self._send(report)
-        return True
+
+    def request_close(self) -> None:
+        """Ask the daemon to close the window of direct exchanges. Raises EOFError or ConnectionError if it has ended."""
+        self._receive(0.0)  # no reply is pending, so this only detects the end
+        self._send(CloseWindow())
+
+    def add_direct(self, entry: LogEntry, *, has_vector: bool) -> None:
+        """Take the result of a direct exchange in place of a reply."""
+        self.position = entry.position
+        self.view = self.view._replace(has_vector=has_vector, role="", group=None)
+        self._replied_at = local_time.monotonic()
+        self._cache(entry)
+
+    def _cache(self, entry: LogEntry) -> None:
+        if entry.position not in self._entries:
+            self._entries[entry.position] = entry
+            insort(self._positions, entry.position)
 
     def answers(self) -> list[Message]:
         """Wait for the reply to the last request. Cache its log entries, print its notices, and return the remaining messages."""
@@ -162,11 +185,10 @@ class DaemonLink:
         for message in map(decode, split(view.data)):
             if isinstance(message, Notice):
                 self.show(message.sentence)
-            elif not isinstance(message, LogEntry):
+            elif isinstance(message, LogEntry):
+                self._cache(message)
+            else:
                 answers.append(message)
-            elif message.position not in self._entries:
-                self._entries[message.position] = message
-                insort(self._positions, message.position)
         return answers
 
     def show(self, sentence: str) -> None:

@@ -80,7 +80,12 @@ class GradientStreamer:
             except torch.OutOfMemoryError:
                 self._may_overlap = has_memory = False
         opened = self._communicator.open_stream(
-            total, group_size, takes_part=has_memory, offer=offer, on_group=partial(self._follow, layout.device)
+            total,
+            group_size,
+            takes_part=has_memory,
+            offer=offer,
+            on_group=partial(self._follow, layout.device),
+            may_defer=layout.device.type == "cpu" and not has_group,
         )
         if opened is None:
             return None
@@ -143,6 +148,7 @@ class GradientStreamer:
         """
         with torch.no_grad():
             stream = opened if isinstance(opened, StreamedAllReduce) else opened.stream
+            stream.on_computed()
             if isinstance(opened, StreamedAllReduce) or not stream.role():
                 is_reduced = stream.role() is not None and math.isfinite(stream.vector.sum())
                 if is_reduced:
