@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
+from multiprocessing import Pipe
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,8 +21,9 @@ from greenlet import greenlet  # type: ignore[import-untyped]
 from grapevine.channel.board import REPORT_BYTES, SharedBoard
 from grapevine.protocols.shared_calls.direct import WINDOW
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import LogEntry, ShardReport, join
+from grapevine.protocols.shared_calls.messages import DaemonReply, LogEntry, ShardReport, encode, join
 from grapevine.protocols.shared_calls.windows import DirectWindows
+from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.direct_link import DirectLink
 from grapevine.script.shared_calls.link import DaemonLink
 from tests.protocols.shared_calls.schedule import LARGE, Fault, Schedule, prepare, simulate
@@ -226,3 +229,25 @@ def test_results_that_depend_on_the_shards_are_equal_after_a_fault_within_an_exc
     for each in others:
         assert (each.outcome, each.script.figures) == ("right", first.script.figures)
         assert each.script.optimizer.weights.equal(first.script.optimizer.weights)
+
+
+def test_a_new_plan_interrupts_direct_exchanges_only_briefly(direct_entries: list[LogEntry]) -> None:
+    simulate(
+        Schedule(replace(JOB, steps=40, validate_every=99), (1.0,) * 3, (Fault(1.0, "slow", 2, 0.8),), num_copies=2)
+    )
+    assert len({each.shard_sizes[2] for each in direct_entries}) > 1
+    steps = sorted({each.position[0] for each in direct_entries})
+    assert max(after - before for before, after in pairwise(steps)) <= 3
+
+
+def test_a_script_stops_waiting_when_its_daemon_ends() -> None:
+    host, (connection, daemon) = Host(0), Pipe()
+    communicator = Communicator(connection, 0)
+    daemon.send_bytes(encode(DaemonReply(has_lease=True, board=host.windows.address, number=1)))
+    communicator.ask("", (1, 0))
+    daemon.close()
+    report = ShardReport((2, 0), "sum", Fingerprint(), 1, SIZES, (0,), LARGE)
+    communicator._submit(report, torch.ones(LARGE), "gradients")
+    assert not communicator.link.is_open
+    assert host.windows._board is not None
+    assert host.windows._board.read(0)[0], "it has tried the direct exchange"

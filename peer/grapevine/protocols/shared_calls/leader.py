@@ -402,7 +402,7 @@ class Leader:
         """Broadcast a plan. A new one ends the lease, and follows its last entry, so that all scripts get it at the same position."""
         self._next_plan = None
         if plan != self.plan:
-            self.lease.end(now)
+            self.lease.end_for_plan(now)
             if self.lease.unconfirmed():
                 self._next_plan = plan
                 return

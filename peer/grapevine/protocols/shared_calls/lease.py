@@ -30,6 +30,8 @@ from grapevine.protocols.shared_calls.messages import (
 
 #: A lease is granted after this many consecutive unanimous entries. The number doubles after each lease that covered fewer.
 MIN_STREAK, MAX_STREAK = 6, 384
+#: The same number after a new plan on a single host. The first entry shows the scripts that the lease has ended.
+PLAN_STREAK: Final = 2
 #: A peer's traffic grows with the number of hosts, so larger clusters get no lease. The second limit applies if a link is slow.
 MAX_HOSTS, MAX_SLOW_HOSTS = 8, 4
 #: How long a peer waits for the node leaders' answers, besides the latency. A daemon that was suspended for so long ends its lease.
@@ -209,6 +211,13 @@ class LeaseHolder:
         for peer in self.terms.node_leaders if self._slot in self._node_leaders else self._node_leaders:
             if peer != self._slot:
                 self._send(peer, message)
+
+    def end_for_plan(self, now: float) -> None:
+        """End the lease because of a new plan. A single host waits for no answers, so its next lease needs no backoff."""
+        if self.is_active and len(self._node_leaders) == 1:
+            self._num_completed = MIN_STREAK
+            self._streak = MIN_STREAK - PLAN_STREAK
+        self.end(now)
 
     def record_end(self, peer: int, start: Position, now: float) -> None:
         """Handle another peer's `LeaseEnd`."""
