@@ -119,4 +119,4 @@ def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:
                 for each in value:
                     if isinstance(each, int | float):
                         sums[name] += each
-    return tuple([sums[name] for name in sorted(sums)])
+    return tuple([float(sums[name]) for name in sorted(sums)])
