@@ -162,6 +162,8 @@ class Script:
         self._signatures[0].costs.num_calls = 1  # the trial
         communicator.begin(first.fingerprint, first.name)
         communicator.profiler.begin()
+        if not communicator.is_up_to_date:
+            communicator.profiler.interrupt()
         for step in range(steps):
             self._step(step)
             if step % job.validate_every == job.validate_every - 1:
@@ -210,6 +212,8 @@ class Script:
             total = self._add_up(divided, own) if divided else None
         if total is not None:
             weights.grad += total
+            self._signatures[0].costs.num_sums += 1
+            self._signatures[0].costs.gradient_bytes += 4 * self.job.size
             communicator.drift.record_all_reduce([weights])
         optimizer: Any = self.optimizer
         self.forward.before_step(optimizer)
@@ -234,8 +238,6 @@ class Script:
 
         name = str([sorted((machine, len(each)) for machine, each in call.sources.items()) for call in calls])
         seconds = 2 * self.job.forward * self.slowness * rows.get(slot, 0) / ROWS
-        self._signatures[0].costs.num_sums += 1
-        self._signatures[0].costs.gradient_bytes += 4 * self.job.size
         total = AllReduceRequest(
             name, 1, calls[-1].fingerprint, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )

@@ -152,4 +152,4 @@ def test_after_all_machines_were_killed_the_training_continues_from_a_checkpoint
     simulation = simulate(schedule)
     resumed = [each for each in simulation.processes[3:] if each.slot == each.machine]
     assert {each.outcome for each in resumed} == {"right"}
-    assert simulation.now - 3.0 < 0.6 * alone(job).trained_at
+    assert simulation.now - 3.0 < alone(job).trained_at / 2

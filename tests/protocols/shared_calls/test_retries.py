@@ -110,13 +110,14 @@ def test_no_whole_call_is_tried_if_a_machine_lacks_the_memory() -> None:
 
 
 @pytest.mark.slow
-def test_sharding_ends_if_whole_calls_were_only_slow_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("delay", [0.002, 0.005])
+def test_sharding_ends_if_whole_calls_were_only_slow_at_first(monkeypatch: pytest.MonkeyPatch, delay: float) -> None:
     """As on a GPU that a batch does not fill, a shard takes as long as a whole batch."""
     compute = Script.compute
     monkeypatch.setattr(
         Script, "compute", lambda self, _: compute(self, 1 if self.communicator.profiler.steps > 1 else 9)
     )
-    simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=0.01))
+    simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=delay))
     simulation.run(200)
     shared = set(simulation.processes[0].script.shared_at)
     assert 4 <= len(shared) <= 36

@@ -370,7 +370,7 @@ class TorchHooks:
                 call.communicator.begin(call.fingerprint, call.name)
             call.communicator.profiler.begin()
             if not call.communicator.is_up_to_date:
-                call.communicator.profiler.breakdown.enter("fast_forward")
+                call.communicator.profiler.interrupt()
 
     def _run_call(self, call: ShardableCall) -> Any:
         """Assign a forward pass its position in the log, run it, and return its result."""

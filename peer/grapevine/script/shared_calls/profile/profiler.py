@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
 from grapevine.protocols.shared_calls.messages import CallCost, DaemonReply, Obstacle, ScriptTotals, StepCost
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
+from grapevine.protocols.shared_calls.retries import MARGIN
 from grapevine.script import local_time
 from grapevine.script.shared_calls.profile.advice import (
     FIRST_CALLS,
@@ -284,7 +285,13 @@ class Profiler:
     def step_cost(self) -> StepCost:
         """Return the step timings for the leader. During a bypass, they leave no budget for experiments with sharding."""
         cost = self.timer.cost(has_local_peers=self.num_local > 1)
+        if cost.sharded_seconds and not self.timer.is_warm and self._lacks_baseline():
+            # Sharding counts as slower until a few replicated steps have measured the baseline.
+            cost = cost._replace(sharded_seconds=max(cost.sharded_seconds, cost.replicated_seconds / MARGIN))
         return cost._replace(credit=0.0) if self.bypass.is_active else cost
+
+    def _lacks_baseline(self) -> bool:
+        return any(signature.is_in_step and signature.costs.lacks_baseline for signature in self.signatures)
 
     def handle_reply(self, view: DaemonReply) -> None:
         """Update the plan and the number of peers from a reply of the daemon, and print advice if it is due."""

@@ -27,6 +27,8 @@ from grapevine.script.shared_calls.profile.sharding_spec import (
 NUM_RATES: Final = 7
 #: The first forward pass includes warm-up, so it counts as a measurement only if it takes longer than this.
 LONG_SECONDS: Final = 0.02
+#: If shards have this multiple of the throughput of full batches, those were only timed during the warm-up.
+WARM_UP_RATIO: Final = 3.0
 #: The assumed rate of a peer doubles after each such period without a shard, so that it gets a shard and is measured again.
 REMEASURE_SECONDS: Final = 30.0
 
@@ -113,6 +115,11 @@ class CallStatistics:
             return 0.0
         idle_periods = (local_time.monotonic() - self._shard_at) // REMEASURE_SECONDS
         return self._median_shard_rate * 2 ** min(idle_periods, 10)
+
+    @property
+    def lacks_baseline(self) -> bool:
+        """Whether nothing shows yet that a shard takes less time than a full batch. On an underused GPU, it does not."""
+        return not self.call_timer.is_warm and 0 < WARM_UP_RATIO * self.replicated_rate < self._median_shard_rate
 
     @property
     def factor(self) -> float:

@@ -65,6 +65,7 @@ class StepTimer:
     Attributes:
         budget: The time budget for checks and experiments.
         thread_ratio: The factor by which this peer's thread count grows while the other peers on its host are idle.
+        is_warm: Whether unsharded steps were measured after sharded ones.
     """
 
     def __init__(self, budget: TimeBudget) -> None:
@@ -73,7 +74,7 @@ class StepTimer:
         self._paces: dict[StepMode, _MedianTiming] = {}
         self._recent: deque[StepTiming] = deque(maxlen=NUM_TIMINGS)  # the last measured steps, all in the same mode
         self._last_mode: StepMode | None = None  # the mode of the last step
-        self._is_warm = False  # whether unsharded steps were measured after sharded ones
+        self.is_warm = False
         self._num_steps = 0
         self._num_sharded = 0
         self._elapsed = 0.0
@@ -111,14 +112,14 @@ class StepTimer:
             len(self._recent),
         )
         if step.way != "sharded" and self._num_sharded > 0 and len(self._recent) >= WARM_STEPS:
-            self._is_warm = True
+            self.is_warm = True
         if step.way == "alone":
             self._paces.pop("replicated", None)
 
     def _unsharded_pace(self) -> float:
         """Return the seconds per input element without sharding, or 0. The estimate caps the slow measurements during warm-up."""
         paces = [pace.seconds for way, pace in self._paces.items() if way != "sharded"]
-        if not self._is_warm and "sharded" in self._paces:
+        if not self.is_warm and "sharded" in self._paces:
             paces.append(self._paces["sharded"].estimate)
         return min(paces, default=0.0)
 
