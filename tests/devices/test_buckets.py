@@ -39,7 +39,7 @@ def test_buckets_leave_during_the_backward_pass_with_few_synchronisations(
     assert sums["early"] >= 3, output
     assert sums["done"] > sums.get("failed", 0), output
     if IS_FAKE:
-        assert median(printed("syncs", output)[7:]) <= 3, "outputs, fingerprint and result"
+        assert median(printed("syncs", output)[7:]) <= 2, "one for each exchange"
 
 
 def test_a_gradient_that_changes_after_its_bucket_has_left_is_sent_again(machine: Start) -> None:

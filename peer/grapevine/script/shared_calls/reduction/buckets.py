@@ -89,6 +89,9 @@ class GradientBuckets:
         self._ready: Gradients = {}
         self._num_flattened = 0  # parameters at the beginning of the layout
         self._num_returned = 0  # elements of the result received so far
+        self._returned_sum = 0.0  # their sum, if `_checks_on_host`
+        # A group's result must be read on the device, where an aborted collective may have changed it.
+        self._checks_on_host = staging is not None and group is None
         if self._group is not None:
             with self._guarded():
                 self._group.start(self._flat.device)
@@ -208,6 +211,8 @@ class GradientBuckets:
                 self._flat[part] = self._vector[part]
             else:
                 self._staging.upload(self._vector, self._flat, part)
+            if self._checks_on_host:
+                self._returned_sum += float(self._vector[part].sum())
 
     # the end
 
@@ -237,7 +242,10 @@ class GradientBuckets:
             return False
         if self._staging is not None:
             self._staging.join()
-        total, *flags = torch.cat([self._flat.sum(0, keepdim=True), layout.flags(self._flat)]).cpu().tolist()
+        if self._checks_on_host:
+            total, flags = self._returned_sum, layout.flags(self._vector).tolist()
+        else:
+            total, *flags = torch.cat([self._flat.sum(0, keepdim=True), layout.flags(self._flat)]).cpu().tolist()
         # If another process aborted, the backend may complete its collectives with arbitrary values.
         is_valid = math.isfinite(total) and (self._group is None or self._group.is_intact())
         if is_valid:
