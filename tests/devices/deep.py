@@ -1,11 +1,11 @@
 """A training script whose gradients are large enough for buckets. It prints its results as lines "NAME JSON".
 
-Usage: deep.py [cpu] [gloo | broken] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory={peer}]
+Usage: deep.py [cpu] [gloo | broken] [bfloat16] [tied] [busy] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory={peer}]
 
 gloo: stands for the backend of the fake device. tied: a layer gets its gradient twice in a backward pass. overflow: the loss is infinite
 in this step. stall: process 1 stands still for 8 s in its first sum with buckets from this step on. memory: each row needs 0.5 MB, process
 0 has a small fake device, and the script uses a GradScaler. It always accumulates two batches in its first steps, and has a penalty on the
-weights and a parameter without a gradient."""
+weights and a parameter without a gradient. busy: the device is behind the host in each backward pass."""
 
 from __future__ import annotations
 
@@ -34,6 +34,19 @@ SMALL_BYTES = 21_000_000
 is_small = OPTIONS.get("memory") == "0"
 #: The streamed sums by their role, by whether buckets have left before the end of the backward pass, and by their success.
 sums = Counter[str]()
+#: For each streamed sum of this step, whether it went through the daemon during the backward pass.
+overlapped = list[bool]()
+
+
+class SlowBackward(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, x: Tensor) -> Tensor:
+        return x.clone()
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> Tensor:
+        work(0.001 * len(gradient))
+        return gradient
 
 
 class Model(nn.Module):
@@ -49,6 +62,8 @@ class Model(nn.Module):
             x.new_empty(len(x), 1 << 17)
         for layer in self.layers:
             x = layer(x).tanh()
+            if "busy" in OPTIONS:
+                x = SlowBackward.apply(x)  # type: ignore[no-untyped-call]
             if "tied" in OPTIONS:
                 x = checkpoint(self.layers[-1], x, use_reentrant=True)
         return x[:, :1]
@@ -81,6 +96,7 @@ def observe(stalls: list[bool]) -> None:
         if stalls and buckets._patience < 7 and stalls.pop():
             time.sleep(8)
         has_sum = finish(buckets, gradients)
+        overlapped.append(is_early and has_sum and role == "vector")
         sums.update([role, "early" if is_early else "late", "done" if has_sum else "failed"])
         return has_sum
 
@@ -109,19 +125,25 @@ def main() -> None:
     model = Model(float(OPTIONS.get("sample", 0.006))).to(device, dtype)
     optimizer, syncs, losses = torch.optim.SGD(model.parameters(), 0.05, weight_decay=0.01), list[int](), list[float]()
     scaler = torch.amp.GradScaler(device.type, 4.0, enabled="memory" in OPTIONS)
+    drains = list[int]()
     if IS_FAKE and is_small:
         fake.settings.max_bytes = fake.counts["bytes"] + SMALL_BYTES
     for step in range(int(OPTIONS.get("steps", 14))):
         batches, before = torch.randn(1 + (step < 4), ROWS, WIDTH).to(device, dtype), fake.counts["syncs"]
         stalls += [True] if f"{step}:1" == OPTIONS.get("stall") else []
         optimizer.zero_grad()
+        drains_before = fake.counts["drains"]
         for x in batches:
             loss = (model(x) - x[:, :1]).square().mean() + 1e-3 * model.get_parameter("layers.0.weight").square().sum()
             model.unused.requires_grad_(step != 11)  # between the call and its backward pass
+            if "busy" in OPTIONS:
+                work(0.05)
             scaler.scale(loss * torch.inf if str(step) == OPTIONS.get("overflow") else loss).backward()
             model.unused.requires_grad_()
         gradients = [each.grad for each in model.parameters() if each.grad is not None]
         syncs.append(fake.counts["syncs"] - before)
+        drains += [fake.counts["drains"] - drains_before] if overlapped == [True] and len(batches) == 1 else []
+        overlapped.clear()
         scaler.unscale_(optimizer)
         norm = nn.utils.get_total_norm(gradients)
         if scaler.is_enabled() or norm.isfinite():
@@ -131,6 +153,7 @@ def main() -> None:
         if "memory" in OPTIONS:
             keep_together(step)
     print("sums", json.dumps(sums))
+    print("drains", json.dumps(drains))
     print("syncs", json.dumps(syncs))
     print("distributed", json.dumps(torch.distributed.is_initialized()))
     print("weights", json.dumps([*torch.cat([p.flatten()[-20:] for p in model.parameters()]).tolist(), *losses]))

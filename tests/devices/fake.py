@@ -53,7 +53,7 @@ class Settings:
 
 settings: Final = Settings()
 #: "syncs"; "to_host" and "to_device", the numbers of copies, and both with "_bytes"; "bytes" in use and "peak_bytes"; "pinned_bytes", the
-#: sum of all pinned allocations.
+#: sum of all pinned allocations; "drains", the synchronisations after which the default stream has no work left.
 counts: Final = Counter[str]()
 #: The synchronisations, by the "file:line" of the innermost caller outside of torch.
 places: Final = Counter[str]()
@@ -158,6 +158,7 @@ class Event:
             frame = frame.f_back
         with _lock:
             counts["syncs"] += 1
+            counts["drains"] += self.clock.get(_default_stream) == _default_stream.clock[_default_stream]
             places[f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"] += 1
         if (seconds := self.time - _now()) > 0:
             time.sleep(seconds)

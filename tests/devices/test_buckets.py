@@ -39,7 +39,15 @@ def test_buckets_leave_during_the_backward_pass_with_few_synchronisations(
     assert sums["early"] >= 3, output
     assert sums["done"] > sums.get("failed", 0), output
     if IS_FAKE:
-        assert median(printed("syncs", output)[7:]) <= 2, "one for each exchange"
+        assert median(printed("syncs", output)[7:]) <= 3, output
+        assert min(printed("drains", output)) == 1, "an idle device is awaited only for the outputs"
+
+
+@pytest.mark.skipif(not IS_FAKE, reason="counts synchronisations")
+def test_a_busy_device_runs_out_of_work_only_once_for_each_exchange(machine: Start) -> None:
+    output = machine(*RUN, "--local", "2", DEEP, "busy").finish()
+    assert_as_alone(machine, [output])
+    assert median(printed("drains", output)) <= 2, output
 
 
 def test_a_gradient_that_changes_after_its_bucket_has_left_is_sent_again(machine: Start) -> None:

@@ -10,7 +10,9 @@ from tests.devices.device import IS_FAKE
 from tests.script.machines import Start
 
 
-@pytest.mark.parametrize("name", ["state_checks.py", *(["fake_checks.py", "rounding_checks.py"] if IS_FAKE else [])])
+@pytest.mark.parametrize(
+    "name", ["state_checks.py", *(["fake_checks.py", "rounding_checks.py", "weight_copy_checks.py"] if IS_FAKE else [])]
+)
 def test_all_checks_pass(name: str, machine: Start) -> None:
     program = Path(__file__).with_name(name)
     assert machine(str(program)).finish().count("passed check_") == program.read_text().count("def check_")

@@ -239,7 +239,14 @@ class Script:
         name = str([sorted((machine, len(each)) for machine, each in call.sources.items()) for call in calls])
         seconds = 2 * self.job.forward * self.slowness * rows.get(slot, 0) / ROWS
         total = AllReduceRequest(
-            name, 1, calls[-1].fingerprint, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
+            name,
+            1,
+            lambda: calls[-1].fingerprint,
+            dict(sorted(rows.items())),
+            self.job.size,
+            fill,
+            seconds,
+            are_gradients=True,
         )
         if self.job.streams and (opened := self.communicator.open_stream(total, 0, may_defer=True)) is not None:
             self._sleep(seconds / 4)  # the rest of the backward pass

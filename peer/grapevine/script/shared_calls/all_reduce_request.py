@@ -26,7 +26,7 @@ class AllReduceRequest(NamedTuple):
     Attributes:
         name: Identifies the contents. It must be equal on all peers.
         signature_id: The number of the call signature.
-        fingerprint: Lets the leader verify that the peers are in the same state.
+        fingerprint: Returns what lets the leader verify that the peers are in the same state. It may wait for the device.
         rows: The number of samples of each peer.
         size: The number of elements.
         fill: Writes the summed contribution of the given peers' shards into the given vector.
@@ -39,7 +39,7 @@ class AllReduceRequest(NamedTuple):
 
     name: str
     signature_id: int
-    fingerprint: Fingerprint
+    fingerprint: Callable[[], Fingerprint]
     rows: ShardSizes
     size: int
     fill: Callable[[Sequence[int], Tensor], object]
@@ -54,7 +54,7 @@ class AllReduceRequest(NamedTuple):
         return ShardReport(
             position,
             self.name,
-            self.fingerprint,
+            self.fingerprint(),
             self.signature_id,
             self.rows,
             size=self.size,
@@ -75,8 +75,10 @@ class StreamedAllReduce(NamedTuple):
             None if the peers must fall back to `all_reduce`. Call it before the next request, and before using the vector.
         on_computed: Call it when this peer's contribution is complete. If `role` was not needed by then, the scripts of a single
             host can all-reduce directly.
+        announce: Sends a report that has waited for its fingerprint. Call it once the device has work queued. `role` also sends it.
     """
 
     vector: Tensor
     role: Callable[[], Role | None]
     on_computed: Callable[[], object]
+    announce: Callable[[], object]

@@ -487,6 +487,7 @@ class Communicator:
         offer: GroupOffer | None = None,
         on_group: Callable[[GroupPlan], object] = lambda _: None,
         may_defer: bool = False,
+        is_on_device: bool = False,
     ) -> StreamedAllReduce | None:
         """Announce an all-reduce before its vector is complete. Return None if the peers must fall back to `all_reduce`.
 
@@ -497,6 +498,7 @@ class Communicator:
             offer: This peer's offer to join a process group across hosts.
             on_group: Called with the leader's answer to the offer, if there is one.
             may_defer: Whether the announcement may wait until the vector is complete, so that a direct exchange can replace it.
+            is_on_device: Whether the fingerprint waits for a device. The caller then sends the announcement with `announce`.
         """
         position = self.positions.next_all_reduce()
         entry = self.lookup(position, will_exchange=True)
@@ -507,24 +509,33 @@ class Communicator:
         if vector is None:
             return None
         own = (self.slot,) if self.slot in reduction.rows and takes_part and not is_decided else ()
-        report = reduction.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer)
+
+        def report() -> ShardReport:
+            return reduction.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer)
+
         # A peer without a shard has no backward pass. It would report at once, and the others would seem late.
         may_defer = may_defer and bool(own) and len(reduction.rows) == self.link.view.num_machines
-        is_deferred = may_defer and (direct := self._direct_for(report, vector)) is not None and direct.is_open()
-        if not is_deferred:
-            self._send(report)
+        is_deferred = may_defer and (direct := self._direct_for(report(), vector)) is not None and direct.is_open()
+        is_due = not is_deferred
         roles: list[Role | None] = []
+
+        def announce() -> None:
+            nonlocal is_due
+            if is_due:
+                self._send(report())
+                is_due = False
 
         def on_computed() -> None:
             if is_deferred and not roles:
                 reduction.fill(own, vector)
-                self._submit(report, vector, "gradients")
+                self._submit(report(), vector, "gradients")
                 roles.append(read_role())
 
         def role() -> Role | None:
             if not roles:
                 if is_deferred:
-                    self._send(report)
+                    self._send(report())
+                announce()
                 self._await_exchange("gradients")
                 roles.append(read_role())
             return roles[0]
@@ -540,7 +551,9 @@ class Communicator:
             )
             return view.role if has_sum else None
 
-        return StreamedAllReduce(vector, role, on_computed)
+        if not is_on_device:
+            announce()
+        return StreamedAllReduce(vector, role, on_computed, announce)
 
     def _shared_vector(self, reduction: AllReduceRequest) -> Tensor | None:
         """Return a buffer that is shared with the daemon, or None. This peer leaves the cluster if the allocation fails."""
@@ -560,7 +573,7 @@ class Communicator:
                     differs=True,
                 )
             return False
-        if not self.accepts(entry, reduction.name, lambda: reduction.fingerprint, is_training=reduction.are_gradients):
+        if not self.accepts(entry, reduction.name, reduction.fingerprint, is_training=reduction.are_gradients):
             return False
         view = self.link.view
         if not has_sum and reduction.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):

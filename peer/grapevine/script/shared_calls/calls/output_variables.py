@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from torch import Tensor
@@ -65,7 +65,7 @@ class OutputVariables:
             if sys.getrefcount(value()) != _ONE_VARIABLE or _reference_counts(value(), counts) != counts:
                 return False
             unknown -= {id(value()), *counts}
-        if unknown:
+        if unknown or _has_debugger():
             return False
         frame = inspect.currentframe()
         while frame is not None and (id(frame), frame.f_code) != self._frame:
@@ -76,7 +76,15 @@ class OutputVariables:
         is_function = frame.f_code.co_flags & inspect.CO_OPTIMIZED
         if not is_function and (scope.get("__name__"), scope.get("__file__")) != ("__main__", path):
             return False  # the importer of a module, or the next cell of a notebook, can read its variables
-        return all(_is_dead(path, name, self._line, frame.f_lineno) for name in self._names)
+        is_unused = all(_is_dead(path, name, self._line, frame.f_lineno) for name in self._names)
+        return is_unused and not _has_outside_reflection(path, len(sys.modules))
+
+
+def _has_debugger() -> bool:
+    """Return whether a debugger is attached. The tracer of coverage.py is not a function, so it does not count."""
+    monitoring = getattr(sys, "monitoring", None)  # since Python 3.12
+    is_monitored = monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None
+    return is_monitored or isinstance(sys.gettrace(), FunctionType | MethodType) or "pydevd" in sys.modules
 
 
 def _reference_counts(value: Any, known: Container[int] | None = None, depth: int = 0) -> dict[int, int]:
@@ -139,11 +147,15 @@ def _is_dead(path: str, name: str, assigned: int, current: int) -> bool:
         for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
             if isinstance(block, list):
                 harmless.update(_after_assignment(block, name, current))
-    return num_stores == 1 and uses <= harmless and not _has_outside_reflection()
+    return num_stores == 1 and uses <= harmless
 
 
-def _has_outside_reflection() -> bool:
-    """Return whether one of the user's imported files may read the variables of a calling frame or of the main module."""
+@lru_cache(16)
+def _has_outside_reflection(script: str, num_modules: int) -> bool:
+    """Return whether one of the user's imported files may read the variables of a calling frame or of the main module.
+
+    The arguments are only the key of the cache, so that the files are searched again after an import.
+    """
     paths = [vars(each).get("__file__") for each in [*sys.modules.values()] if type(each) is ModuleType]
     own = (path for path in paths if isinstance(path, str) and path.endswith(".py") and origin_of(path) == "user")
     return any(_OUTSIDE_REFLECTION.search("".join(linecache.getlines(path))) for path in own)

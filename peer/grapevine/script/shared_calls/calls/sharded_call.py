@@ -156,6 +156,8 @@ class ShardedCall:
             The tensors, or None if they are unavailable because this peer is fast-forwarding.
         """
         sizes = [each.numel() for each in like]
+        if self.shards.is_outdated and not self._is_gathering_ahead:
+            self.signature.has_hidden_reader = True
 
         def write(shards: Sequence[range], vector: Tensor) -> None:
             vector.zero_()
@@ -181,7 +183,7 @@ class ShardedCall:
                     AllReduceRequest(
                         name,
                         self.signature.number,
-                        Fingerprint(),
+                        Fingerprint,
                         self._shard_sizes,
                         sum(sizes),
                         lambda peers, vector: write(self._shards_of(peers), vector),

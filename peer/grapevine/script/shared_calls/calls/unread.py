@@ -40,8 +40,10 @@ class UnreadCalls:
         if self._latest is not None:
             (reference, variables), self._latest = self._latest, None
             call = reference()
-            unread = [] if call is None else [*filter(_is_unread, call.large_results)]
-            if call is not None and unread and call.is_released and variables.are_dead(unread):
+            if call is None or not call.is_released or call.signature.has_hidden_reader:
+                return
+            unread = [*filter(_is_unread, call.large_results)]
+            if unread and variables.are_dead(unread):
                 call.shards.is_outdated = True
 
     def before_training_call(self) -> None:

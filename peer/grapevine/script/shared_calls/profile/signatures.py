@@ -202,6 +202,7 @@ class CallSignature:
         first_unchecked_step: The step of the first sharded forward pass since the last check.
         uses_rng: Whether it uses random numbers. The first check that finds the output structure sets this, so all peers agree on it.
         must_replicate: Whether it must be replicated because its backward pass needs all samples on every peer.
+        has_hidden_reader: Whether a large output was read after the step, although the source code shows no such read.
         replicated_seconds: The total time of its replicated passes.
     """
 
@@ -220,6 +221,7 @@ class CallSignature:
         self._retry_delay = 1  # forward passes between the next failed check and its retry
         self.was_checked_on_zeros = False  # whether it was checked on the placeholder zeros of a fast-forward
         self.must_replicate = False
+        self.has_hidden_reader = False
         self.replicated_seconds = 0.0
         self.outer: CallSignature | None = None  # the outermost enclosing module that can't be sharded
         self.is_in_step = False  # whether it trains or occurs in most steps, unlike an occasional evaluation

@@ -91,9 +91,7 @@ def _broadcast(communicator: Communicator, source: int, tensors: Sequence[Tensor
     # This position renumbers no other all-reduce, so uninvolved peers can skip it. The name keeps the vector out of checkpoints.
     position = (*communicator.position[:2], 2 * OUTPUTS_INDEX)
     name = f"{GRADIENTS} healed {number_of(sizes)}"
-    vector = communicator.all_reduce_at(
-        position, AllReduceRequest(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill)
-    )
+    vector = communicator.all_reduce_at(position, AllReduceRequest(name, 0, Fingerprint, {source: 1}, sum(sizes), fill))
     entry = communicator.link.entry(position)
     if is_filled_locally or vector is None or entry is None or entry.sources != {source: source}:
         return False

@@ -122,6 +122,8 @@ class GradientBuckets:
         ends = [bisect_left(self._layout.stops, part.stop) for part in self._waiting][:-1]
         # Python code runs only for the last two parameters of a bucket. Autograd finishes a weight and its bias in either order.
         last = {number for end in ends for number in (end - 1, end)}
+        if not self._flat.is_cpu:
+            last.add(0)  # the first gradient announces the all-reduce
         watched = {number: each for number, each in enumerate(parameters if ends else ()) if each.requires_grad}
         tables = accumulation_hooks([*watched.values()])
         for number, table in zip(watched, tables, strict=True):
@@ -145,6 +147,7 @@ class GradientBuckets:
         """Mark a parameter's gradient as ready, and send the buckets that are complete."""
         layout = self._layout
         began = local_time.monotonic()
+        self.stream.announce()
         self._accumulated.append(parameter)
         self._collect_gradients()
         stop = len([*takewhile(self._ready.__contains__, layout.ids)])

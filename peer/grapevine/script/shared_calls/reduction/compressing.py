@@ -191,10 +191,10 @@ class GradientCompressor:
         _add_to_grad(layout.parameters, [*map(gradients.get, layout.ids)])
         return True
 
-    def _fingerprint(self, uncompressed: AllReduceRequest) -> Fingerprint:
+    def _fingerprint(self, uncompressed: AllReduceRequest) -> Callable[[], Fingerprint]:
         """Return a fingerprint that reports a missed result, unless this peer has since loaded a state or a repair is already due."""
         needs_repair = self._lost_at > self._communicator.status.loaded and self._communicator.drift.source is None
-        return uncompressed.fingerprint._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
+        return lambda: uncompressed.fingerprint()._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
 
 
 def _add_to_grad(parameters: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:

@@ -102,7 +102,7 @@ class BackwardPass(NamedTuple):
 class _Fetched(NamedTuple):
     """The fingerprint of the pending passes, and this peer's flat gradients if they are small."""
 
-    fingerprint: Fingerprint
+    fingerprint: Callable[[], Fingerprint]
     vector: Tensor | None
 
 
@@ -239,7 +239,7 @@ class PendingGradients:
         copying.stop()
         with breakdown.on("shards"):
             breakdown.divert("sharing", copying.seconds())
-        self._fetched = _Fetched(digest(), None if vector is None else vector())
+        self._fetched = _Fetched(digest, None if vector is None else vector())
 
     def _start_fingerprint(self, passes: Sequence[BackwardPass]) -> Callable[[], Fingerprint]:
         return start_fingerprint(self._communicator.settings, (), [each for one in passes for each in one.grad_outputs])
@@ -387,7 +387,7 @@ class PendingGradients:
             for peer, count in one.rows.items():
                 rows[peer] = rows.get(peer, 0) + count
         compute = self._make_compute(passes)
-        digest, fetched = self._fetched or (self._start_fingerprint(passes)(), None)
+        digest, fetched = self._fetched or (self._start_fingerprint(passes), None)
 
         def fill(peers: Sequence[int], vector: Tensor) -> None:
             compute(peers)
@@ -408,7 +408,7 @@ class PendingGradients:
         return AllReduceRequest(
             name,
             passes[0].signature.number,
-            self._communicator.drift.widen(digest),
+            lambda: self._communicator.drift.widen(digest()),
             shard_sizes,
             layout.size,
             fill,

@@ -86,6 +86,7 @@ class GradientStreamer:
             offer=offer,
             on_group=partial(self._follow, layout.device),
             may_defer=layout.device.type == "cpu" and not has_group,
+            is_on_device=layout.device.type != "cpu",
         )
         if opened is None:
             return None
