@@ -81,7 +81,7 @@ class OutputVariables:
 
 
 def _has_debugger() -> bool:
-    """Return whether a debugger is attached. The tracer of coverage.py is not a function, so it does not count."""
+    """Return whether a debugger is attached. The C tracer of `coverage` is not a function, so it does not count."""
     monitoring = getattr(sys, "monitoring", None)  # since Python 3.12
     is_monitored = monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None
     return is_monitored or isinstance(sys.gettrace(), FunctionType | MethodType) or "pydevd" in sys.modules
