@@ -21,6 +21,7 @@ from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.balancing.shards import ShardRange
 from grapevine.protocols.shared_batches import messages as batches
+from grapevine.protocols.shared_calls import encoding, local_messages
 from grapevine.protocols.shared_calls import messages as calls
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.script.shared_calls.recovery.reads import TensorReadLog
@@ -46,7 +47,7 @@ def entry_of(peers: range) -> calls.LogEntry:
     return entry._replace(gap=random.random(), data=bytes(5120))
 
 
-def step_of_calls(peers: range) -> list[calls.Message]:
+def step_of_calls(peers: range) -> list[encoding.Message]:
     """Return the messages of a follower and its script for a forward pass and the all-reduce of its gradients."""
     entry = entry_of(peers)
     position = entry.position
@@ -54,10 +55,10 @@ def step_of_calls(peers: range) -> list[calls.Message]:
     shards = calls.ShardReport(
         position, entry.name, entry.fingerprint, 5, entry.shard_sizes, (1,), seconds=random.random()
     )
-    view = calls.DaemonReply(
+    view = local_messages.DaemonReply(
         calls.ShardingPlan({5: {peer: random.random() for peer in peers}}), position, position, position
     )
-    exchange: list[calls.Message] = [calls.ScriptRequest(position), shards, shards, entry, entry, view]
+    exchange: list[encoding.Message] = [local_messages.ScriptRequest(position), shards, shards, entry, entry, view]
     return [
         *exchange,
         calls.NewEntry(None, None, b"", random.random()),
@@ -114,7 +115,7 @@ def main() -> None:
     random.seed(0)
     for peers in range(4), range(32):
         steps = (
-            ("the default engine", calls, step_of_calls(peers)),
+            ("the default engine", encoding, step_of_calls(peers)),
             ("loader sharding", batches, step_of_batches(peers)),
         )
         for name, engine, messages in steps:
@@ -124,8 +125,8 @@ def main() -> None:
         ("a sharded forward pass", entry_of(range(4))),
         ("reads", calls.LogEntry((20_000, 1, 3), "reads", gap=0.1)),
     ):
-        data = calls.encode(entry)
-        duration = microseconds(partial(calls.decode, data))
+        data = encoding.encode(entry)
+        duration = microseconds(partial(encoding.decode, data))
         print(f"decoding the entry of {name}: {duration:.1f} µs, header of {len(data) - len(entry.data)} bytes")
     for count in 1, 10:
         print(f"replaying {count} reads of a step: {replayed_reads(count):.0f} µs")

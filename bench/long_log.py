@@ -25,20 +25,13 @@ from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.actions import ReplyToScript, StateSaved
+from grapevine.protocols.shared_calls.encoding import decode, encode
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.local_messages import ScriptRequest
 from grapevine.protocols.shared_calls.log import ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import (
-    LogEntry,
-    Position,
-    ScriptRequest,
-    StateOffer,
-    decode,
-    encode,
-    join,
-    split,
-)
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, StateOffer, join, split
 from grapevine.protocols.shared_calls.replica import LogReplica
 
 #: The steps between two checkpoints. Times are the medians of `WINDOW` checkpoints, after which the log's memory is also warm.

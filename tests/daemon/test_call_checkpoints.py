@@ -17,10 +17,11 @@ from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.actions import StateSaved
+from grapevine.protocols.shared_calls.encoding import Message
 from grapevine.protocols.shared_calls.leader import LeaderOptions
 from grapevine.protocols.shared_calls.log import ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import LogEntry, Message, SharedValue, StateOffer
+from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue, StateOffer
 from grapevine.protocols.shared_calls.replica import LogReplica, before
 from grapevine.system.exit_codes import ConfigError
 from tests.protocols.shared_calls.test_log import BRIEF, calls, content, fill

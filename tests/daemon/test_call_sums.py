@@ -15,7 +15,8 @@ from torch import Tensor
 from grapevine.allreduce.decision import AllReducePlan, WireName
 from grapevine.daemon.shared_calls.sums import CallReducer
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import FAILED, PeerStatus, Route, ShardReport, StreamProgress
+from grapevine.protocols.shared_calls.local_messages import FAILED, StreamProgress
+from grapevine.protocols.shared_calls.messages import PeerStatus, Route, ShardReport
 from grapevine.protocols.shared_calls.routes import is_valid, make_route, role_of
 from tests.transport.rig import Rig
 

@@ -15,7 +15,7 @@ from grapevine.channel.variables import STEPS
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.checkpoints.log_files import LogWriter, read_records
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.protocols.shared_calls.messages import decode
+from grapevine.protocols.shared_calls.encoding import decode
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
 from tests.script.machines import Start

@@ -101,7 +101,8 @@ def test_a_tuple_must_agree_with_the_schema(name: str, fields: dict[str, Any], p
 SCRIPT = """
 import os, sys
 import grapevine.script.cluster, grapevine.script.script_process
-from grapevine.protocols.shared_calls.messages import Fingerprint, FingerprintReport, decode, encode
+from grapevine.protocols.shared_calls.encoding import decode, encode
+from grapevine.protocols.shared_calls.messages import Fingerprint, FingerprintReport
 os.environ["PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"] = "python"
 mark = FingerprintReport((1, 0), Fingerprint(inputs=((), (1.0,))))
 assert decode(encode(mark)) == mark

@@ -100,7 +100,8 @@ class Checkpoint(NamedTuple):
     def messages(self) -> Iterator[LogEntry | SharedValue]:
         """Yield the messages in the file itself. Raises ValueError."""
         from grapevine.checkpoints.legacy_log import decode_legacy
-        from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue, decode, split
+        from grapevine.protocols.shared_calls.encoding import decode
+        from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue, split
 
         for encoded in split(bytes(self.log)):
             message = decode(encoded) if self.header.format >= 3 else decode_legacy(encoded)
@@ -297,7 +298,8 @@ def write(folder: Path, header: Header, messages: Iterable[LogEntry | SharedValu
     Raises:
         OSError: If the write fails. The older checkpoints are then kept.
     """
-    from grapevine.protocols.shared_calls.messages import encode, join
+    from grapevine.protocols.shared_calls.encoding import encode
+    from grapevine.protocols.shared_calls.messages import join
 
     log = join(map(encode, messages or ()))
     text = json.dumps(header._replace(log_bytes=len(log), format=FORMAT)._asdict()).encode()

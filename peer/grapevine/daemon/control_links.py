@@ -27,7 +27,7 @@ from grapevine.protocols.gossip.broadcast import BroadcastLinks, decode, encode
 from grapevine.protocols.gossip.closing import make_closing
 from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
 from grapevine.protocols.gossip.ring import RingAlgorithm
-from grapevine.protocols.shared_calls.messages import PREFIX
+from grapevine.protocols.shared_calls.encoding import PREFIX
 from grapevine.system.logs import event
 from grapevine.transport.base import RELEASED, ExchangeKey, Identity, LossReason, Transport
 from grapevine_topology import Schedule

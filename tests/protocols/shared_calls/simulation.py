@@ -26,23 +26,12 @@ from grapevine.channel.board import SharedBoard
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.protocols.shared_calls.actions import DownloadState, ReplyToScript, StartAllReduce, StateSaved
+from grapevine.protocols.shared_calls.encoding import Message, decode, encode
 from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.local_messages import FAILED, CloseWindow, ScriptRequest, StreamProgress
 from grapevine.protocols.shared_calls.log import MAX_BYTES, ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import (
-    FAILED,
-    CloseWindow,
-    Message,
-    NewEntry,
-    PeerStatus,
-    Position,
-    Probe,
-    ScriptRequest,
-    ShardReport,
-    StreamProgress,
-    decode,
-    encode,
-)
+from grapevine.protocols.shared_calls.messages import NewEntry, PeerStatus, Position, Probe, ShardReport
 from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, LogRecord, key_of
 from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.protocols.shared_calls.routes import role_of

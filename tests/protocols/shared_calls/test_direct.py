@@ -20,8 +20,10 @@ from greenlet import greenlet  # type: ignore[import-untyped]
 
 from grapevine.channel.board import REPORT_BYTES, SharedBoard
 from grapevine.protocols.shared_calls.direct import WINDOW
+from grapevine.protocols.shared_calls.encoding import encode
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import DaemonReply, LogEntry, ShardReport, encode, join
+from grapevine.protocols.shared_calls.local_messages import DaemonReply
+from grapevine.protocols.shared_calls.messages import LogEntry, ShardReport, join
 from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.direct_link import DirectLink

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from grapevine.protocols.shared_calls.encoding import Message
 from grapevine.protocols.shared_calls.exchange import GRACE, ShardCollector, is_valid
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
 from grapevine.protocols.shared_calls.messages import (
     ComputeShards,
     LogEntry,
-    Message,
     PeerStatus,
     ShardingPlan,
     ShardReport,

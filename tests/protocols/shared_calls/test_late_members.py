@@ -7,18 +7,11 @@ from multiprocessing import Pipe
 import pytest
 
 from grapevine.protocols.shared_calls.actions import ReplyToScript
+from grapevine.protocols.shared_calls.encoding import encode
 from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.local_messages import DaemonReply, ScriptRequest
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import (
-    START,
-    DaemonReply,
-    LogEntry,
-    PeerStatus,
-    Position,
-    ScriptRequest,
-    encode,
-    join,
-)
+from grapevine.protocols.shared_calls.messages import START, LogEntry, PeerStatus, Position, join
 from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.script.shared_calls.link import DaemonLink
 from grapevine.script.shared_calls.positions import OUTPUTS_INDEX

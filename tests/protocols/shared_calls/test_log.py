@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grapevine.daemon.shared_calls.log_store import LogStore, is_in_memory
+from grapevine.protocols.shared_calls.encoding import Message, decode, encode
 from grapevine.protocols.shared_calls.log import NUM_NEWEST, ReplicatedLog
-from grapevine.protocols.shared_calls.messages import LogEntry, Message, PeerStatus, Position, decode, encode, join
+from grapevine.protocols.shared_calls.messages import LogEntry, PeerStatus, Position, join
 from grapevine.protocols.shared_calls.records import BATCH_BYTES, READS, key_of, position_of
 from grapevine.protocols.shared_calls.replica import LogReplica
 

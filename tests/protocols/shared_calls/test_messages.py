@@ -9,11 +9,13 @@ from typing import get_args
 import pytest
 
 from grapevine.allreduce.decision import AllReducePlan
+from grapevine.protocols.shared_calls import local_messages
 from grapevine.protocols.shared_calls import messages as m
+from grapevine.protocols.shared_calls.encoding import PREFIX, Message, decode, encode
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.leader import LeaderOptions
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import PREFIX, Message, decode, encode, join, split
+from grapevine.protocols.shared_calls.messages import join, split
 from tests.wire.fuzzing import mutated
 
 MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
@@ -26,8 +28,8 @@ EXAMPLES: list[Message] = [
     SHARDS._replace(size=2, data=bytes(8)),
     SHARDS._replace(size=1 << 20, data=b""),
     m.ComputeShards((2, 0), {0: 3, 1: 3}, (0, 1)),
-    m.StreamProgress(-1),
-    m.CloseWindow(),
+    local_messages.StreamProgress(-1),
+    local_messages.CloseWindow(),
     m.NewEntry(
         AllReducePlan(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)
     ),
@@ -55,8 +57,10 @@ EXAMPLES: list[Message] = [
     m.ProbeRequest(True),
     m.Probe(0, 0.5, bytes(10)),
     m.Notice("a sentence"),
-    m.ScriptRequest((2, 0), "entry", costs=COSTS, totals=m.ScriptTotals(loss=1.0), data=b"x"),
-    m.DaemonReply(offer=m.StateOffer((2, 1), 100), save_after=(1,), board=m.BoardAddress((0, 1), ("a",)), data=b"x"),
+    local_messages.ScriptRequest((2, 0), "entry", costs=COSTS, totals=local_messages.ScriptTotals(loss=1.0), data=b"x"),
+    local_messages.DaemonReply(
+        offer=m.StateOffer((2, 1), 100), save_after=(1,), board=local_messages.BoardAddress((0, 1), ("a",)), data=b"x"
+    ),
 ]
 
 
@@ -106,7 +110,7 @@ def damaged(message: Message, chance: random.Random) -> bytes:
         entry = damaged(ENTRY, chance)
         return encode(message._replace(data=entry if isinstance(message, m.NewEntry) else join([entry])))
     data = encode(message)
-    if chance.random() < 0.1 or isinstance(message, m.LocalMessage):
+    if chance.random() < 0.1 or isinstance(message, local_messages.LocalMessage):
         place = chance.randrange(len(data))
         return data[:place] + chance.randbytes(1) + data[place + 1 :] * chance.randrange(2)
     end = 8 + int.from_bytes(data[4:8], "little")
@@ -134,7 +138,7 @@ def fuzz(seed: int) -> None:
             own = chance.choice(EXAMPLES[1:4])._replace(shards=(member.slot,))  # type: ignore[call-arg]
             is_up_to_date = chance.random() < 0.7
             member.ask(
-                m.ScriptRequest(
+                local_messages.ScriptRequest(
                     (2, 0), "entry", is_up_to_date=is_up_to_date, costs=COSTS, data=join([encode(own)] * is_up_to_date)
                 ),
                 now,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from grapevine.protocols.shared_calls.encoding import Message
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
-from grapevine.protocols.shared_calls.messages import CallCost, Message, NewEntry, PeerStatus, ProbeRequest, ShardReport
+from grapevine.protocols.shared_calls.messages import CallCost, NewEntry, PeerStatus, ProbeRequest, ShardReport
 from grapevine.protocols.shared_calls.probing import PROBE_BYTES
 
 SIZE = 25_000_000

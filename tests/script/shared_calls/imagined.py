@@ -15,15 +15,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import (
-    DaemonReply,
-    LogEntry,
-    Position,
-    ShardingPlan,
-    ShardReport,
-    ShardSizes,
-    join,
-)
+from grapevine.protocols.shared_calls.local_messages import DaemonReply
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, ShardingPlan, ShardReport, ShardSizes, join
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.hooks import TorchHooks

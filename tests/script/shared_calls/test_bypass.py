@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.protocols.shared_calls.messages import DaemonReply, LogEntry, Position
+from grapevine.protocols.shared_calls.local_messages import DaemonReply
+from grapevine.protocols.shared_calls.messages import LogEntry, Position
 from grapevine.script.shared_calls.calls.module_call import ModuleCall
 from grapevine.script.shared_calls.profile.bypass import BypassPolicy
 from grapevine.script.shared_calls.profile.step_timer import StepTiming

@@ -10,8 +10,10 @@ from torch.utils.data import DataLoader
 
 from grapevine.balancing.summary import total_speedup_message
 from grapevine.members.script_status import BOTTLENECKS
+from grapevine.protocols.shared_calls.encoding import Message
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import DaemonReply, Message, ScriptTotals, ShardingPlan, ShardReport
+from grapevine.protocols.shared_calls.local_messages import DaemonReply, ScriptTotals
+from grapevine.protocols.shared_calls.messages import ShardingPlan, ShardReport
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.loading.feed import BatchFeed
 from grapevine.script.shared_calls.loading.skipping import LoaderHistory

@@ -24,21 +24,16 @@ from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
 from grapevine.daemon.shared_calls.sums import CallReducer
 from grapevine.protocols.shared_calls.actions import Action, DownloadState, ReplyToScript, StartAllReduce, StateSaved
-from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import (
+from grapevine.protocols.shared_calls.encoding import Message, decode, encode
+from grapevine.protocols.shared_calls.local_messages import (
     CloseWindow,
     DaemonReply,
-    Message,
-    NewEntry,
-    Probe,
-    ProbeRequest,
     ScriptRequest,
     ScriptTotals,
-    ShardReport,
     StreamProgress,
-    decode,
-    encode,
 )
+from grapevine.protocols.shared_calls.member import Member
+from grapevine.protocols.shared_calls.messages import NewEntry, Probe, ProbeRequest, ShardReport
 from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.system.run_queue import waited_seconds
 from grapevine.transport.base import Transport

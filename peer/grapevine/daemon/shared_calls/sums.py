@@ -21,7 +21,8 @@ from torch import Tensor
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.allreduce.host_sum import DECISION_SECONDS, INLINE, HostReduce, ReduceFailed
 from grapevine.allreduce.vector_sum import MIN_LATE_SECONDS, VectorAllReduce, time_limit
-from grapevine.protocols.shared_calls.messages import FAILED, Position, Route, StreamProgress
+from grapevine.protocols.shared_calls.local_messages import FAILED, StreamProgress
+from grapevine.protocols.shared_calls.messages import Position, Route
 from grapevine.protocols.shared_calls.routes import between_node_leaders, role_of, senders_of
 from grapevine.transport.base import ExchangeKey, Transport
 

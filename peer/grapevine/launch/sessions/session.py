@@ -34,9 +34,9 @@ from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterReque
 from grapevine.options.run_names import run_id, seed_of
 from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.protocols.shared_calls.leader import LeaderOptions
+from grapevine.protocols.shared_calls.local_messages import ScriptTotals
 from grapevine.protocols.shared_calls.log import TAIL_BYTES, ReplicatedLog
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import ScriptTotals
 from grapevine.protocols.shared_calls.replica import LogReplica
 from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.security.keyring import find_keyring, is_loopback

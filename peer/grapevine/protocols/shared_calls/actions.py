@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple, TypeAlias
 
 from grapevine.allreduce.decision import AllReducePlan
-from grapevine.protocols.shared_calls.messages import DaemonReply, NewEntry, Position, Route, SharedValue, StateOffer
+from grapevine.protocols.shared_calls.local_messages import DaemonReply
+from grapevine.protocols.shared_calls.messages import NewEntry, Position, Route, SharedValue, StateOffer
 
 
 class StartAllReduce(NamedTuple):

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.balancing.links import MIN_PROBED, MIN_QUANTIZED, is_bottleneck
 from grapevine.protocols.shared_calls.agreement import ShardingAgreement
+from grapevine.protocols.shared_calls.encoding import Message, encode
 from grapevine.protocols.shared_calls.exchange import GRACE, ShardCollector
 from grapevine.protocols.shared_calls.lease import LeaseHolder
 from grapevine.protocols.shared_calls.messages import (
@@ -21,7 +22,6 @@ from grapevine.protocols.shared_calls.messages import (
     START,
     BroadcastWeights,
     LogEntry,
-    Message,
     NewEntry,
     Notice,
     PeerStatus,
@@ -29,7 +29,6 @@ from grapevine.protocols.shared_calls.messages import (
     Replicate,
     ShardingPlan,
     ShardReport,
-    encode,
 )
 from grapevine.protocols.shared_calls.planning import NetworkEstimate, PlanHistory, make_plan, may_change
 from grapevine.protocols.shared_calls.probing import LinkProber

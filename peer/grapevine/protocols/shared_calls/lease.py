@@ -15,17 +15,16 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from grapevine.protocols.shared_calls.encoding import Message, encode
 from grapevine.protocols.shared_calls.exchange import GRACE, MIN_GRACE_SECONDS, is_unanimous, merge_unanimous
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     Lease,
     LeaseEnd,
-    Message,
     NewEntry,
     PeerStatus,
     Position,
     ShardReport,
-    encode,
 )
 
 #: A lease is granted after this many consecutive unanimous entries. The number doubles after each lease that covered fewer.

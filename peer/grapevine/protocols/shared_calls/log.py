@@ -11,7 +11,8 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
-from grapevine.protocols.shared_calls.messages import START, LogEntry, Position, decode
+from grapevine.protocols.shared_calls.encoding import decode
+from grapevine.protocols.shared_calls.messages import START, LogEntry, Position
 from grapevine.protocols.shared_calls.records import LogRecord, key_of, position_of, record_of, take_batch
 
 #: The memory budget for the newest entries. Older ones move to the store on disk.

@@ -13,20 +13,20 @@ from typing import Final, Literal
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls import routes
 from grapevine.protocols.shared_calls.actions import Action, DownloadState, ReplyToScript, StartAllReduce, StateSaved
+from grapevine.protocols.shared_calls.encoding import Message, decode, encode
 from grapevine.protocols.shared_calls.exchange import is_valid
 from grapevine.protocols.shared_calls.leader import Leader, LeaderOptions
+from grapevine.protocols.shared_calls.local_messages import DaemonReply, ScriptRequest
 from grapevine.protocols.shared_calls.messages import (
     START,
     BroadcastWeights,
     ComputeShards,
-    DaemonReply,
     FetchedEntries,
     FetchEntries,
     FingerprintReport,
     Lease,
     LeaseEnd,
     LogEntry,
-    Message,
     NewEntry,
     Notice,
     PeerStatus,
@@ -35,14 +35,11 @@ from grapevine.protocols.shared_calls.messages import (
     ProbeRequest,
     Replicate,
     Route,
-    ScriptRequest,
     ShardingPlan,
     ShardReport,
     SharedValue,
     StateOffer,
     StateRequest,
-    decode,
-    encode,
     join,
     split,
 )

@@ -1,20 +1,18 @@
-"""The messages of the default engine: between peers, and between a script and its daemon.
+"""The default engine's messages between peers, which proto/grapevine/v1/shared_calls.proto also declares.
 
-A message is a header, followed by the bytes of its field `data`. Between peers and in the log, the header is protobuf, as declared in
-proto/grapevine/v1/shared_calls.proto. A `LocalMessage` never leaves its host and is never stored, so its header is JSON.
+local_messages.py has those between a script and its daemon, and encoding.py serializes both kinds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from itertools import chain
 from struct import Struct
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.wire.encoding import Amount, Encoding, Number
-from grapevine.wire.protobuf import ProtobufEncoding
+from grapevine.wire.encoding import Amount, Number
 
 #: A script's logical clock: (training passes so far, other passes and steps since the last one), followed by the indices of nested passes
 #: and all-reduces. Positions sort in program order. An evaluation on only one peer does not shift the position of the next training pass.
@@ -32,8 +30,7 @@ SMALL_BYTES: Final = 1 << 17
 STREAMED_BYTES: Final = 1 << 19
 #: The prefix of the entry name of every gradient all-reduce.
 GRADIENTS: Final = "gradients"
-#: Starts each message between peers. No message of loader sharding starts with these bytes, so both engines can use one connection.
-PREFIX: Final = b"\xff\xff\xff\xff"
+_LENGTH: Final = Struct("<I")
 
 
 class LogEntry(NamedTuple):
@@ -465,186 +462,6 @@ class Notice(NamedTuple):
     sentence: str
 
 
-# between a script and its daemon
-
-
-class ScriptTotals(NamedTuple):
-    """A script's running totals, for the metrics and the web page.
-
-    Attributes:
-        steps: The number of optimizer steps.
-        samples: The number of samples that it computed. Never decreases.
-        seconds: Its compute time. Never decreases.
-        loss: The loss of its last step, or NaN.
-        gain: The speedup over a single machine.
-        limit: The main bottleneck, as a key of `BOTTLENECKS`.
-        reason: The explanation of that bottleneck for the user.
-        recomputed: The number of samples that it recomputed for each other peer. Never decreases.
-        problem: The problem to show to the user, or "".
-        differs: Whether the problem is that this peer diverged from the others.
-        milliseconds: The time spent in each of `TIME_PARTS`.
-    """
-
-    steps: Number = 0
-    samples: Amount = 0.0
-    seconds: Amount = 0.0
-    loss: float = float("nan")
-    gain: Amount = 1.0
-    limit: str = ""
-    reason: str = ""
-    recomputed: dict[Number, Number] = {}  # noqa: RUF012
-    problem: str = ""
-    differs: bool = False
-    milliseconds: tuple[Number, ...] = ()
-
-
-class ScriptRequest(NamedTuple):
-    """A script's request to its daemon. The daemon replies with a `DaemonReply`, unless the next request arrives first.
-
-    Attributes:
-        position: The script's position.
-        until: What the reply waits for, besides the answers to any `ShardReport` or `SharedValue` in `data`. With "entry", the log must
-            reach `position`, unless no peer got that far. With "step", another peer must take a later optimizer step. With "end", no peer
-            may need this script any more.
-        cached: The position of the last entry that the script already has.
-        stepped: The position of its last optimizer step with current weights.
-        is_up_to_date: Whether its weights are current.
-        loaded: The position at which it last loaded a training state.
-        costs: Its measurements for each call signature; None if unchanged.
-        step: Its measurements of entire steps; None if unchanged.
-        totals: Its running totals; None if unchanged.
-        lacks_memory: Whether it ran out of memory in the current pass.
-        vector: The path of a new shared buffer for large all-reduces, or "".
-        is_bfloat16: Whether that buffer holds bfloat16.
-        saved: The path of the state that the `StateOffer` in `data` describes.
-        signature_id: The call signature of the pass at `position`, if the script is about to compute it.
-        lead: The minimum number of training passes from `position` to the state to load, so that real batches precede that state.
-        number: The sequence number, which the reply repeats.
-        data: Encoded messages, packed by `join`: the `LogEntry` of each replicated pass, and any `ShardReport`,
-            `StateOffer`, `SharedValue`, `FingerprintReport` or `Notice`.
-    """
-
-    position: Position
-    until: Literal["", "entry", "step", "end"] = ""
-    cached: Position = ()
-    stepped: Position = ()
-    is_up_to_date: bool = True
-    loaded: Position = ()
-    costs: dict[Number, CallCost] | None = None
-    step: StepCost | None = None
-    totals: ScriptTotals | None = None
-    lacks_memory: bool = False
-    vector: str = ""
-    is_bfloat16: bool = False
-    saved: str = ""
-    signature_id: Number | None = None
-    lead: Number = 0
-    number: Number = 0
-    data: Data = b""
-
-
-#: A script's role in a streamed all-reduce:
-#: - "vector": it writes to the buffer that it shares with its daemon, and reads the result from there.
-#: - "group": it all-reduces with torch.distributed, within its host or the group of a `GroupPlan`. The daemon is not involved.
-#: - "gate": it is the node leader. It reduces within its host, all-reduces through the daemon, and broadcasts the result.
-#: - "member": it reduces within its host, and receives the node leader's broadcast.
-#: - "": it does not stream.
-Role: TypeAlias = Literal["", "vector", "group", "gate", "member"]
-FAILED: Final = -1
-
-
-class StreamProgress(NamedTuple):
-    """Reports how much of a streamed vector is ready: gradients if the script sends it, reduced values if the daemon does.
-
-    Attributes:
-        stop: The number of leading elements that are ready, or `FAILED` to abort the all-reduce. The daemon ends every stream with `FAILED`
-            or the size of the vector.
-    """
-
-    stop: Number
-
-
-class CloseWindow(NamedTuple):
-    """From a script whose direct exchange takes too long (direct.py). The daemon answers on the board."""
-
-
-class BoardAddress(NamedTuple):
-    """Where the scripts of one daemon exchange directly.
-
-    Attributes:
-        peers: Their sorted ids.
-        files: The board's shared memory and pipes.
-    """
-
-    peers: tuple[Number, ...]
-    files: tuple[str, ...]
-
-
-class DaemonReply(NamedTuple):
-    """The daemon's reply to its script. A donor is a running peer that can send its training state, now or later.
-
-    Attributes:
-        plan: The current sharding plan.
-        frontier: The script now has all entries up to this position.
-        head: How far the longest log of another peer reaches.
-        stepped: The position of the latest optimizer step of another peer.
-        num_machines: The number of live peers, including this one.
-        may_skip: Whether a fast-forward is worthwhile.
-        can_copy: Whether there is a donor.
-        can_follow: Whether a donor is ahead of this peer, or is resuming from a checkpoint.
-        can_compute: Whether there is a donor that is not out of memory.
-        can_resume: Whether the script gets a checkpoint's state as soon as it fast-forwards.
-        is_needed: Whether another peer may need this script's state.
-        save_after: If set, the script must save its state at this position or later.
-        has_vector: Whether the all-reduce result is in the shared buffer.
-        role: The script's role in a streamed all-reduce that starts now.
-        offer: Describes a state that was downloaded from a donor.
-        state: The path of the state to load, or "".
-        stop: Why the script must leave the cluster: the entries that it needs were lost ("forgotten"), or it is a secondary peer and all
-            primaries finished ("needless").
-        busy: The longest time that a peer worked between the last two collective operations; None if unknown.
-        was_idle: Whether the peer was kept idle during this request.
-        is_alone: Whether all other peers, if any, are idle and behind this one.
-        round_trip: The round-trip time to the farthest host, in seconds.
-        has_original_donor: Whether there is a donor that never loaded a state itself.
-        group: The process group between hosts for the all-reduce that starts now.
-        has_lease: Whether the script may send a `ShardReport` without a `ScriptRequest`. It counts as the next request, and the
-            answer is only a `NewEntry` if the daemon has no other update.
-        board: The board for direct exchanges, if any.
-        number: The sequence number of the request.
-        data: Encoded messages, packed by `join`: the next entries, and any `ComputeShards`, `Replicate`,
-            `BroadcastWeights`, `SharedValue` or `Notice`.
-    """
-
-    plan: ShardingPlan = ShardingPlan()
-    frontier: Position = ()
-    head: Position = ()
-    stepped: Position = ()
-    num_machines: Number = 1
-    may_skip: bool = False
-    can_copy: bool = False
-    can_follow: bool = False
-    can_compute: bool = False
-    can_resume: bool = False
-    is_needed: bool = False
-    save_after: Position | None = None
-    has_vector: bool = False
-    role: Role = ""
-    offer: StateOffer | None = None
-    state: str = ""
-    stop: Literal["", "forgotten", "needless"] = ""
-    busy: Amount | None = None
-    was_idle: bool = False
-    is_alone: bool = False
-    round_trip: Amount = 0.0
-    has_original_donor: bool = False
-    group: GroupPlan | None = None
-    has_lease: bool = False
-    board: BoardAddress | None = None
-    number: Number = 0
-    data: Data = b""
-
-
 _Exchanging: TypeAlias = (
     LogEntry | ShardReport | ComputeShards | NewEntry | ShardingPlan | PeerStatus | Lease | LeaseEnd
 )
@@ -660,44 +477,6 @@ PeerMessage: TypeAlias = (
     | BroadcastWeights
     | FingerprintReport
 )
-LocalMessage: TypeAlias = ScriptRequest | DaemonReply | StreamProgress | CloseWindow
-Message: TypeAlias = PeerMessage | LocalMessage
-_HEADERS: Final = ProtobufEncoding[PeerMessage]("grapevine.v1.shared_calls.Envelope", PeerMessage, payload="data")
-_LOCAL_HEADERS: Final = Encoding[LocalMessage](LocalMessage)
-_LOCAL_PREFIX: Final = b"JSON"
-_LENGTH: Final = Struct("<I")
-
-
-def encode(message: Message) -> bytes:
-    """Serialize a message as prefix, header length, header and payload."""
-    if isinstance(message, LocalMessage):
-        prefix = _LOCAL_PREFIX
-        header = _LOCAL_HEADERS.encode(message)
-    else:
-        prefix = PREFIX
-        header = _HEADERS.encode(message)
-    return b"".join((prefix, len(header).to_bytes(4, "little"), header, getattr(message, "data", b"")))
-
-
-def decode(data: bytes) -> Message:
-    """Return the message that these bytes encode. Raises ValueError if they are invalid."""
-    prefix = data[:4]
-    end = 8 + int.from_bytes(data[4:8], "little")
-    if prefix not in (PREFIX, _LOCAL_PREFIX) or end > len(data):
-        raise ValueError("invalid message")
-    if prefix == _LOCAL_PREFIX:
-        local = _LOCAL_HEADERS.decode(data[8:end])
-        return local if isinstance(local, StreamProgress | CloseWindow) else local._replace(data=data[end:])
-    message = _HEADERS.decode(data[8:end], data[end:])
-    if isinstance(message, LogEntry) and not (
-        message.position and _has_valid_shards(message.shard_sizes, message.sources)
-    ):
-        raise ValueError("invalid message")
-    return message
-
-
-def _has_valid_shards(shard_sizes: ShardSizes, sources: Mapping[int, int]) -> bool:
-    return shard_sizes.keys() == sources.keys() and min(shard_sizes.values(), default=1) > 0
 
 
 def join(parts: Iterable[bytes]) -> bytes:

@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from grapevine.protocols.shared_calls.messages import GRADIENTS, LogEntry, Position, decode, encode, join, split
+from grapevine.protocols.shared_calls.encoding import decode, encode
+from grapevine.protocols.shared_calls.messages import GRADIENTS, LogEntry, Position, join, split
 
 #: The retention tiers. Permanent data are kept for the entire run. Each other tier keeps only its newest `WINDOW_BYTES`.
 #: Checkpoints contain these numbers.

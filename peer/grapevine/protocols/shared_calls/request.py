@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from grapevine.protocols.shared_calls.local_messages import Role, ScriptRequest
 from grapevine.protocols.shared_calls.messages import (
     BroadcastWeights,
     ComputeShards,
@@ -11,8 +12,6 @@ from grapevine.protocols.shared_calls.messages import (
     LogEntry,
     Position,
     Replicate,
-    Role,
-    ScriptRequest,
     ShardReport,
     SharedValue,
 )

@@ -13,7 +13,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from grapevine.allreduce.decision import AllReducePlan
-from grapevine.protocols.shared_calls.messages import GroupPlan, PeerStatus, Role, Route, ShardReport
+from grapevine.protocols.shared_calls.local_messages import Role
+from grapevine.protocols.shared_calls.messages import GroupPlan, PeerStatus, Route, ShardReport
 
 
 def make_route(

@@ -10,7 +10,8 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from grapevine.protocols.shared_calls.messages import PeerStatus, Position, ScriptRequest, StateOffer
+from grapevine.protocols.shared_calls.local_messages import ScriptRequest
+from grapevine.protocols.shared_calls.messages import PeerStatus, Position, StateOffer
 
 #: The backoff between two transfers doubles from the minimum to the maximum.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 300.0

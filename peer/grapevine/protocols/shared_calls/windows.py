@@ -17,8 +17,9 @@ from grapevine.protocols.shared_calls.direct import (
     matching_reports,
 )
 from grapevine.protocols.shared_calls.exchange import merge_unanimous
+from grapevine.protocols.shared_calls.local_messages import BoardAddress
 from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import BoardAddress, Position
+from grapevine.protocols.shared_calls.messages import Position
 from grapevine.protocols.shared_calls.records import record_of
 
 #: Each script reads the reports and vectors of all others, so the total work is quadratic in their number.

@@ -9,12 +9,8 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import (
-    Position,
-    Role,
-    ShardReport,
-    ShardSizes,
-)
+from grapevine.protocols.shared_calls.local_messages import Role
+from grapevine.protocols.shared_calls.messages import Position, ShardReport, ShardSizes
 
 #: The name of a compressed all-reduce ends with this text and the compression ratio.
 RATIO_SEPARATOR: Final = " ratio "

@@ -26,27 +26,24 @@ import torch
 from torch import Tensor
 
 from grapevine.channel.events import ClusterLeft, WeightsLost, emit
+from grapevine.protocols.shared_calls.encoding import Message, encode
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.local_messages import BoardAddress, Role, ScriptRequest
 from grapevine.protocols.shared_calls.messages import (
     SMALL_BYTES,
     START,
-    BoardAddress,
     BroadcastWeights,
     ComputeShards,
     FingerprintReport,
     GroupOffer,
     GroupPlan,
     LogEntry,
-    Message,
     Notice,
     Position,
     Replicate,
-    Role,
-    ScriptRequest,
     ShardReport,
     ShardSizes,
     SharedValue,
-    encode,
     join,
 )
 from grapevine.script import local_time

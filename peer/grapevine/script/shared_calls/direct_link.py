@@ -10,7 +10,8 @@ from torch import Tensor
 from grapevine.channel.board import VECTOR_BYTES, SharedBoard
 from grapevine.protocols.shared_calls.direct import Participant
 from grapevine.protocols.shared_calls.exchange import merge_unanimous
-from grapevine.protocols.shared_calls.messages import BoardAddress, LogEntry, Position, ShardReport
+from grapevine.protocols.shared_calls.local_messages import BoardAddress
+from grapevine.protocols.shared_calls.messages import LogEntry, Position, ShardReport
 
 
 class DirectLink:

@@ -12,23 +12,15 @@ import torch
 from torch import Tensor
 
 from grapevine.channel.shared_memory import make_file, map_vector
-from grapevine.protocols.shared_calls.messages import (
+from grapevine.protocols.shared_calls.encoding import Message, decode, encode
+from grapevine.protocols.shared_calls.local_messages import (
     FAILED,
     CloseWindow,
     DaemonReply,
-    LogEntry,
-    Message,
-    NewEntry,
-    Notice,
-    Position,
     ScriptRequest,
-    ShardReport,
     StreamProgress,
-    decode,
-    encode,
-    join,
-    split,
 )
+from grapevine.protocols.shared_calls.messages import LogEntry, NewEntry, Notice, Position, ShardReport, join, split
 from grapevine.script import local_time
 from grapevine.script.shared_calls.positions import OUTPUTS_INDEX
 from grapevine.system.own_process import print_notice

@@ -10,12 +10,8 @@ from typing import Final, Literal, NamedTuple
 
 from grapevine.channel.events import DifferentRun
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import (
-    START,
-    LogEntry,
-    Position,
-    ScriptRequest,
-)
+from grapevine.protocols.shared_calls.local_messages import ScriptRequest
+from grapevine.protocols.shared_calls.messages import START, LogEntry, Position
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.drift import DriftDetector, is_slight
 from grapevine.system.exit_codes import ExitCode

@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from typing import Final, TypeAlias
 
 from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
-from grapevine.protocols.shared_calls.messages import CallCost, DaemonReply, Obstacle, ScriptTotals, StepCost
+from grapevine.protocols.shared_calls.local_messages import DaemonReply, ScriptTotals
+from grapevine.protocols.shared_calls.messages import CallCost, Obstacle, StepCost
 from grapevine.protocols.shared_calls.planning import EVALUATION_SHARE
 from grapevine.protocols.shared_calls.retries import MARGIN
 from grapevine.script import local_time

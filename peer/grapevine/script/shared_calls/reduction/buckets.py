@@ -20,7 +20,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import FAILED, Role
+from grapevine.protocols.shared_calls.local_messages import FAILED, Role
 from grapevine.script import local_time
 from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.all_reduce_request import StreamedAllReduce

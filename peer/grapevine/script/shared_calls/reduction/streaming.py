@@ -11,7 +11,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import GroupPlan, Role
+from grapevine.protocols.shared_calls.local_messages import Role
+from grapevine.protocols.shared_calls.messages import GroupPlan
 from grapevine.script import local_time
 from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.all_reduce_request import AllReduceRequest, StreamedAllReduce
