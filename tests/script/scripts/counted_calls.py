@@ -1,7 +1,10 @@
-"""Prints the number of function calls and of requests to the daemon in each step, for models with as many blocks as the arguments say."""
+"""Prints the exchanges, requests and function calls of each step, for models with as many blocks as the arguments say.
+
+Each model trains until DIRECT_STEPS of its steps had only direct exchanges. Those succeed on all peers or on none, so all stop together."""
 
 import cProfile
 import math
+import os
 import sys
 import time
 from contextlib import nullcontext
@@ -10,13 +13,15 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from grapevine.protocols.shared_calls import direct
 from grapevine.script.shared_calls import link
 from grapevine.script.shared_calls.calls.module_call import ModuleCall
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.loading import skipping
 from grapevine.script.shared_calls.profile import time_breakdown
 
-BATCH_SIZE, WIDTH, NUM_STEPS = 32, 52, 20
+BATCH_SIZE, WIDTH = 32, 52
+MIN_STEPS, MAX_STEPS = 20, 400
 NUM_WARM_UP_STEPS = 6
 
 
@@ -31,14 +36,18 @@ class Model(nn.Sequential):
 # A busy computer must not add work that is due by the clock.
 vars(skipping).update(SLOW_SECONDS=math.inf)
 vars(time_breakdown).update(CONTENDED_SECONDS=math.inf)
-vars(link).update(MIN_RENEWAL_SECONDS=2.0, MAX_RENEWAL_SECONDS=2.0)
+vars(link).update(MIN_RENEWAL_SECONDS=5.0, MAX_RENEWAL_SECONDS=5.0, SHARING_REPORT_SECONDS=5.0)
+vars(direct).update(WAIT_SECONDS=5.0)
 torch.manual_seed(0)
-data = TensorDataset(*torch.randn(2, NUM_STEPS * BATCH_SIZE, WIDTH))
+data = TensorDataset(*torch.randn(2, MAX_STEPS * BATCH_SIZE, WIDTH))
 for depth in map(int, sys.argv[1:]):
     model = Model(*(nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(depth)))
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     batches = iter(DataLoader(data, BATCH_SIZE))
-    for step in range(NUM_STEPS):
+    num_missing = int(os.environ.get("DIRECT_STEPS", "0"))
+    for step in range(MAX_STEPS):
+        if step >= MIN_STEPS and num_missing <= 0:
+            break
         with nullcontext() if step < NUM_WARM_UP_STEPS else cProfile.Profile() as profile:
             inputs, targets = next(batches)
             optimizer.zero_grad()
@@ -53,5 +62,6 @@ for depth in map(int, sys.argv[1:]):
         kind = "sharded" if any(each.code is ModuleCall.shard.__code__ for each in stats) else "full"
         num_requests = sum(each.callcount for each in stats if each.code is Communicator._request.__code__)
         num_direct = sum(each.callcount for each in stats if each.code is link.DaemonLink.add_direct.__code__)
-        print(f"depth {depth}: {num_direct} direct exchanges")
-        print(f"depth {depth} {kind}: {num_requests} requests, {sum(each.callcount for each in stats)} calls")
+        num_calls = sum(each.callcount for each in stats)
+        num_missing -= num_direct == 2
+        print(f"depth {depth} {kind}: {num_direct} direct, {num_requests} requests, {num_calls} calls")
