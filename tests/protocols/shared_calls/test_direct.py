@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import sys
@@ -11,6 +12,8 @@ from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,11 +22,12 @@ import torch
 from greenlet import greenlet  # type: ignore[import-untyped]
 
 from grapevine.channel.board import REPORT_BYTES, SharedBoard
+from grapevine.daemon.shared_calls.driver import CallDriver
 from grapevine.protocols.shared_calls.direct import WINDOW
 from grapevine.protocols.shared_calls.encoding import encode
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.local_messages import DaemonReply
-from grapevine.protocols.shared_calls.messages import LogEntry, ShardReport, join
+from grapevine.protocols.shared_calls.local_messages import BoardAddress, DaemonReply, ScriptRequest
+from grapevine.protocols.shared_calls.messages import FetchEntries, LogEntry, ShardReport, join
 from grapevine.protocols.shared_calls.windows import DirectWindows
 from grapevine.script.shared_calls.communicator import Communicator
 from grapevine.script.shared_calls.direct_link import DirectLink
@@ -151,6 +155,29 @@ def test_a_report_that_differs_or_is_too_large_commits_nothing(change: dict[str,
     assert [host.logged, *host.used.values()] == [[]] * 4
 
 
+@pytest.mark.usefixtures("interleaved")
+@pytest.mark.parametrize("event", ["ask", "receive", "leave"])
+def test_the_daemon_completes_the_log_before_anyone_can_read_it(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request can save a checkpoint, and another host can fetch the log."""
+    host, member, seen = Host(3), Mock(slot=0), list[int]()
+    host.run(60)
+    getattr(member, event).side_effect = lambda *_: seen.extend(host.logged)
+    monkeypatch.setattr(host.windows, "add", Mock())
+    monkeypatch.setattr(CallDriver, "_flush", Mock())
+
+    async def handle() -> None:
+        driver = CallDriver(member, Mock(), {}, host.windows, {}, Mock(), Mock())
+        assert not host.logged
+        if event == "ask":
+            driver._on_request(ScriptRequest((3, 0)))
+        elif event == "receive":
+            driver.receive(7, encode(FetchEntries(())))
+        driver.close()
+
+    asyncio.run(handle())
+    assert seen == [0, 1, 2]
+
+
 def test_a_closed_board_is_not_mistaken_for_one_with_the_same_descriptors() -> None:
     old, new = SharedBoard.create(2, 1), SharedBoard.create(2, 1)
     assert old is not None
@@ -242,11 +269,52 @@ def test_a_new_plan_interrupts_direct_exchanges_only_briefly(direct_entries: lis
     assert max(after - before for before, after in pairwise(steps)) <= 3
 
 
-def test_a_script_stops_waiting_when_its_daemon_ends() -> None:
-    host, (connection, daemon) = Host(0), Pipe()
+# one script
+
+
+def connect(host: Host) -> tuple[Communicator, Connection]:
+    """Return a script that has a lease and the board, and the daemon's end of its connection."""
+    connection, daemon = Pipe()
     communicator = Communicator(connection, 0)
     daemon.send_bytes(encode(DaemonReply(has_lease=True, board=host.windows.address, number=1)))
     communicator.ask("", (1, 0))
+    daemon.recv_bytes()
+    return communicator, daemon
+
+
+def test_outputs_that_are_too_large_for_the_board_do_not_renew_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DaemonLink, "is_renewal_due", lambda *_: False)
+    communicator, daemon = connect(Host(0))
+    daemon.send_bytes(encode(DaemonReply(number=2)))
+    monkeypatch.setattr(DaemonLink, "_send", send := Mock())
+    report = ShardReport((2, 0), "call", Fingerprint(), 1, SIZES)
+    communicator.gather(report, lambda *_: (bytes(REPORT_BYTES), True), Fingerprint)
+    assert [type(each.args[0]) for each in send.call_args_list] == [ShardReport]
+
+
+def descriptors_of(address: BoardAddress) -> list[int]:
+    """Return this process's descriptors for the memory and the pipes of a board."""
+    identities, found = {each.split()[1] for each in address.files}, []
+    for file in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            status = file.stat()
+            if f"{status.st_dev}:{status.st_ino}" in identities:
+                found.append(int(file.name))
+    return found
+
+
+def test_a_script_that_leaves_the_cluster_frees_the_board() -> None:
+    communicator, daemon = connect(host := Host(0))
+    assert (address := host.windows.address) is not None
+    host.windows.remove(Mock(slot=0), 0.0)
+    assert {*map(os.get_inheritable, descriptors_of(address))} == {False}
+    daemon.send_bytes(encode(DaemonReply(number=2)))
+    communicator.leave("has other data")
+    assert not descriptors_of(address)
+
+
+def test_a_script_stops_waiting_when_its_daemon_ends() -> None:
+    communicator, daemon = connect(host := Host(0))
     daemon.close()
     report = ShardReport((2, 0), "sum", Fingerprint(), 1, SIZES, (0,), LARGE)
     communicator._submit(report, torch.ones(LARGE), "gradients")

@@ -665,6 +665,7 @@ class Communicator:
         last = self.status._replace(position=self.position, is_up_to_date=False, totals=self.profiler.report()[1])
         self.link.ask(last, Notice(str(left)))
         self.link.close()
+        self._direct = None
         self.profiler.handle_reply(self.link.view)
         self.on_reply()
         if not continues_alone:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from grapevine.channel.board import VECTOR_BYTES, SharedBoard
+from grapevine.channel.board import REPORT_BYTES, VECTOR_BYTES, SharedBoard
 from grapevine.protocols.shared_calls.direct import Participant
 from grapevine.protocols.shared_calls.exchange import merge_unanimous
 from grapevine.protocols.shared_calls.local_messages import BoardAddress
@@ -24,7 +24,7 @@ class DirectLink:
 
     def can_carry(self, report: ShardReport, vector: Tensor | None) -> bool:
         """Return whether a report and its vector suit the board. A veto or a repeated report needs the leader."""
-        fits = vector is None or vector.nbytes <= VECTOR_BYTES
+        fits = len(report.data) < REPORT_BYTES if vector is None else vector.nbytes <= VECTOR_BYTES
         return fits and bool(report.shard_sizes) and report.position > self._position
 
     def is_open(self) -> bool:
