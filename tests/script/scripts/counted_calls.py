@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from grapevine.protocols.shared_calls import direct
+from grapevine.script import progress
 from grapevine.script.shared_calls import link
 from grapevine.script.shared_calls.calls.module_call import ModuleCall
 from grapevine.script.shared_calls.communicator import Communicator
@@ -34,6 +35,7 @@ class Model(nn.Sequential):
 
 
 # A busy computer must not add work that is due by the clock.
+vars(progress).update(REPORT_SECONDS=math.inf)
 vars(skipping).update(SLOW_SECONDS=math.inf)
 vars(time_breakdown).update(CONTENDED_SECONDS=math.inf)
 vars(link).update(MIN_RENEWAL_SECONDS=5.0, MAX_RENEWAL_SECONDS=5.0, SHARING_REPORT_SECONDS=5.0)
