@@ -142,11 +142,12 @@ def test_a_full_window_keeps_all_reports_for_the_daemon(dtype: torch.dtype) -> N
         {"is_finite": False},
         {"shard_sizes": {0: 3, 2: 4, 5: 5}},
         {"position": (7, 0)},
+        {"seconds": -1.0},
         {"data": join([bytes(REPORT_BYTES)])},
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_a_report_that_differs_or_is_too_large_commits_nothing(change: dict[str, Any]) -> None:
+def test_a_report_that_differs_is_invalid_or_too_large_commits_nothing(change: dict[str, Any]) -> None:
     host = Host(1, **change)
     host.run(20)
     assert any(host.scripts.values()) == ("data" in change), "all see a mismatch without the daemon"

@@ -12,8 +12,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SCRIPT = str(Path(__file__).parents[1] / "scripts" / "counted_calls.py")
 #: By the number of blocks. With 50, the model has as many modules and parameter tensors as BERT-base, and its gradients are streamed.
-#: The limits leave about 5% for other versions of Python and torch.
-MAX_EXTRA_CALLS = {2: 2650, 50: 2800}
+#: The limits leave about 4% for other versions of Python and torch.
+MAX_EXTRA_CALLS = {2: 2800, 50: 2950}
 #: Only Linux has direct exchanges. Elsewhere they pass through the daemon, and each is a request if a busy machine prevents a lease.
 MAX_EXTRA_CALLS_WITH_DAEMON = {2: 2800, 50: 3150}
 MAX_CALLS_PER_REQUEST = 800

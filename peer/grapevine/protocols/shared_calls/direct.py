@@ -11,11 +11,11 @@ exchange is repeated through the daemon.
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable
 from struct import Struct
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
+from grapevine.protocols.shared_calls.encoding import decode, encode
 from grapevine.protocols.shared_calls.exchange import is_unanimous
 from grapevine.protocols.shared_calls.messages import ShardReport
 
@@ -58,8 +58,10 @@ class Board(Protocol):
 
 def matching_reports(board: Board, peers: tuple[int, ...], index: int) -> dict[int, ShardReport] | None:
     """Return the reports of a complete exchange, or None if they need the leader's decision."""
-    # Only the processes of this command write to the board. Each reads all reports, which would be slow with protobuf.
-    reports: dict[int, ShardReport] = dict(zip(peers, map(pickle.loads, board.read(index)), strict=True))
+    try:
+        reports = cast("dict[int, ShardReport]", dict(zip(peers, map(decode, board.read(index)), strict=True)))
+    except ValueError:  # one script's invalid report must not end the others or the daemon
+        return None
     return reports if len({each.position for each in reports.values()}) == 1 and is_unanimous(reports) else None
 
 
@@ -95,7 +97,7 @@ class Participant:
         """Return the reports of all peers, or None if they must go to the daemon. `request_close` raises if the daemon is lost."""
         board = self._board
         self._takes_part = False  # after an exception, it must not take a second permit for this exchange
-        if not (board.write(self.rank, self.index, pickle.dumps(report)) and (permit := board.take_permits(1))):
+        if not (board.write(self.rank, self.index, encode(report)) and (permit := board.take_permits(1))):
             return None
         if permit == LAST_PERMIT:
             self._num_complete = self.index + 1
