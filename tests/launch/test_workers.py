@@ -25,10 +25,10 @@ class FullDisk(io.BytesIO):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def start(program: str, log: io.BytesIO | None = None) -> Worker:
+def start(program: str, log: io.BytesIO | None = None, *, is_shown: bool = False) -> Worker:
     with TemporaryDirectory() as folder:
         receipts = Receipts(Path(folder), 1)
-    return Worker(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False, receipts=receipts)
+    return Worker(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=is_shown, receipts=receipts)
 
 
 def test_only_the_last_output_of_a_worker_is_kept(capsys: pytest.CaptureFixture[str]) -> None:
@@ -38,6 +38,12 @@ def test_only_the_last_output_of_a_worker_is_kept(capsys: pytest.CaptureFixture[
     first, *lines = capsys.readouterr().err.splitlines()
     assert first == "grapevine: process 1 ended with exit code 3:"
     assert [line.split(" ")[0] for line in lines[1:]] == [str(i) for i in range(394, 400)]
+
+
+@pytest.mark.parametrize("is_shown", [False, True])
+def test_the_signal_that_kills_a_worker_is_reported(is_shown: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    assert start("import os; os.kill(os.getpid(), 9)", is_shown=is_shown).wait() == -signal.SIGKILL
+    assert capsys.readouterr().err.startswith("grapevine: process 1 ended with signal 9 (Killed")
 
 
 def test_a_worker_continues_if_the_disk_for_its_log_is_full(capsys: pytest.CaptureFixture[str]) -> None:

@@ -419,7 +419,11 @@ class Worker:
         with ExitStack() as stack:
             terminal = None if self._terminal is None else stack.enter_context(open(self._terminal, "rb"))
             if (output := self._process.stdout or terminal) is None:
-                return self._process.wait()
+                code = self._process.wait()
+                is_killed = code < 0 and -code not in (signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE, *FOR_SCRIPT)
+                if is_killed and self.has_failed:  # a shell would report this, but it sees only an exit code
+                    print_notice(self._describe_end(code))
+                return code
             stack.enter_context(output)
             with suppress(OSError):  # Linux raises EIO when a pseudo-terminal closes
                 while data := os.read(output.fileno(), LAST_BYTES):
@@ -429,8 +433,12 @@ class Worker:
             code = self._process.wait()
         if self.has_failed and not self._is_repeated():
             lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]
-            print_notice("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))
+            print_notice("\n".join([f"{self._describe_end(code)}:", *lines]))
         return code
+
+    def _describe_end(self, code: int) -> str:
+        cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
+        return f"process {self._number} ended with {cause}"
 
     @property
     def has_failed(self) -> bool:
