@@ -1,12 +1,13 @@
 # make run    train the digits task on eight local peers, with peer 0 four times slower, and compare with a single machine
-# make test   ruff, mypy, import contracts, generated code, pytest
+# make test   ruff, mypy, import contracts and the quick part of the tests; five minutes on two cores
 # make test-fast   the same without the tests marked slow or processes
+# make test-all    all tests that this host can run; some need root, a Docker engine, or the programs of .ci/install
 # make test-docker   test the image and the compose cluster; needs a running Docker engine
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
+.PHONY: run test test-fast test-rest test-all durations lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -14,6 +15,10 @@ run: $(VENV)/run-ready
 test: lint types contracts unit
 
 test-fast: lint types contracts unit-fast
+
+# The trackers are installed last, because the frameworks import those that they find.
+test-all:
+	$(MAKE) --keep-going --jobs 1 test test-rest test-scripts test-clusters test-versions test-trackers
 
 lint: $(VENV)/test-ready
 	$(BIN)/ruff check .
@@ -27,12 +32,20 @@ contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
 # Always cache bytecode. Otherwise every process that the tests start recompiles all modules.
-unit unit-fast test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
+unit unit-fast test-rest durations test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
 unit: $(VENV)/test-ready
-	$(BIN)/pytest
+	$(BIN)/pytest --part quick
 
 unit-fast: $(VENV)/test-ready
-	$(BIN)/pytest -m "not slow and not processes and not scripts"
+	$(BIN)/pytest --part quick -m "not slow and not processes and not scripts"
+
+# The tests that `make test` omits because of their duration
+test-rest: $(VENV)/test-ready
+	$(BIN)/pytest --part rest
+
+# Update tests/durations.json, on two otherwise idle cores. TESTS=FILE measures only one file
+durations: $(VENV)/test-ready
+	$(BIN)/pytest --record-durations $(TESTS)
 
 # The next three targets together run each test with the marker `scripts` once. .ci/install names the Debian packages that they need.
 CLUSTERS := tests/launch

@@ -35,7 +35,7 @@ forks.preload()
 if sys.platform == "linux":
     multiprocessing.set_start_method("fork", force=True)
 
-pytest_plugins = ["tests.skips"]
+pytest_plugins = ["tests.selection", "tests.skips"]
 
 
 @pytest.hookimpl(wrapper=True)

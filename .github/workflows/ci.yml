@@ -17,7 +17,11 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        group: [unit, rest, scripts, clusters]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -34,4 +38,24 @@ jobs:
             --volume "$GITHUB_WORKSPACE:/checkout:ro" \
             --volume "$RUNNER_TEMP/tools/bin/actionlint:/usr/local/bin/actionlint:ro" \
             --env CI --env PIP_NO_CACHE_DIR=1 --env PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu --env UV_TORCH_BACKEND=cpu \
-            python:3.11-bookworm sh -c 'cp -r /checkout /srv/clone && /srv/clone/.ci/run ${{ github.event_name == 'schedule' && '--all' || '' }}'
+            python:3.11-bookworm sh -c 'cp -r /checkout /srv/clone && /srv/clone/.ci/run ${{ github.event_name == 'schedule' && '--all' || '' }} ${{ matrix.group }}'
+
+  # These tests need the runner's Docker engine, or environments of their own.
+  make:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-docker, test-versions VERSIONS=oldest, test-versions VERSIONS=newest]
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      UV_TORCH_BACKEND: cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make ${{ matrix.target }}

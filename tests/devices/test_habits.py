@@ -14,7 +14,7 @@ from tests.script.shared_calls.imagined import habits
 #: The fake device has no sparse tensors, and does not survive the error with which the backward pass of a trial ends.
 IMPOSSIBLE: Final = ["sparse_gradients", "batch_norm_in_a_checkpoint"] if IS_FAKE else []
 ALL: Final = [name for name in habits.HABITS if name not in IMPOSSIBLE]
-#: A habit takes a third of a second on the fake device. So `make test` runs one for each place where Grapevine creates or moves tensors.
+#: A habit takes a third of a second on the fake device. So a default run has one for each place where Grapevine creates or moves tensors.
 USUAL: Final = {
     "explicit": [
         *("bfloat16_weights", "scaler_with_overflow", "accumulation_with_a_penalty", "adversarial_examples"),

@@ -111,6 +111,7 @@ def signalled(
     return json.loads(report.read_text()), out, err
 
 
+@pytest.mark.smoke
 def test_up_trains_to_a_target_and_reports(tmp_path: Path) -> None:
     report = tmp_path / "report.json"
     words = [
@@ -159,6 +160,7 @@ def test_up_trains_to_a_target_and_reports(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "matcha"])
+@pytest.mark.smoke
 def test_up_ends_after_the_set_number_of_rounds(algorithm: str, grapevine: Grapevine, tmp_path: Path) -> None:
     report = tmp_path / "report.json"
     words = ["up", "--peers", "3", "--algorithm", algorithm, "--max-rounds", "12", "--report", str(report)]
@@ -278,6 +280,7 @@ def test_the_size_of_the_model_determines_the_default_trainer(algorithm: str, ta
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None:
     """One peer is killed. Of another peer, only the process that computes gradients is killed. A third peer is stopped with SIGTERM. The
     remaining two peers must complete all rounds, and lose only their exchanges with these three."""
@@ -440,6 +443,7 @@ def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_standalone_peers_connect_by_address_and_serve_status_and_metrics(tmp_path: Path) -> None:
     *ports, metrics_port = free_ports(3)
     config = tmp_path / "peer.toml"

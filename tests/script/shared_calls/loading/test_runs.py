@@ -110,6 +110,7 @@ def test_a_late_peer_skips_batches(machine: Start, open_end: OpenEnd, loads: Pat
     assert "again" not in late.output
 
 
+@pytest.mark.smoke
 def test_local_processes_share_their_batches(machine: Start, open_end: OpenEnd, loads: Path) -> None:
     sources = "WithWorkers", "OwnGenerator"
     (run := machine("run", "--local", "2", SCRIPT, *sources, PAUSE="0.01", LOADS=str(loads))).wait_for("^step 45$")
