@@ -56,7 +56,8 @@ sizes = torch.logspace(4, 3, given.sites).round().long()  # from 10,000 pictures
 of_sites = [torch.where(labels % given.sites == site)[0][:size] for site, size in enumerate(sizes)]
 own = torch.cat(of_sites) if given.site is None else of_sites[given.site]
 train, validation = random_split(TensorDataset(images[own] / 255, labels[own]), [0.9, 0.1])
-loader = DataLoader(train, given.batch, shuffle=True)
+# The gradient of a tiny last batch could reveal its pictures to the other sites.
+loader = DataLoader(train, given.batch, shuffle=True, drop_last=True)
 if given.steps is not None:
     given.epochs = 1
     loader = DataLoader(train, given.batch, sampler=RandomSampler(train, num_samples=given.batch * given.steps))

@@ -230,12 +230,13 @@ def test_invalid_input_causes_one_sentence_and_an_exit_code(
     assert done.err.count("\n") == 1
 
 
-def test_a_run_with_whole_batches_names_the_default_algorithm(grapevine: Grapevine) -> None:
+def test_a_run_states_whether_its_batch_size_is_global_without_a_warning(grapevine: Grapevine) -> None:
     words = ["simulate", "--peers", "2", "--max-rounds", "2"]
     default, chosen = grapevine(*words), grapevine(*words, "--algorithm", "dpsgd")
     assert (default.code, default.err) == (0, "")
-    hint = "dpsgd gives each peer whole batches; the default algorithm shards each batch across the peers"
-    assert (chosen.code, chosen.err) == (0, f"grapevine: {hint}\n")
+    assert (chosen.code, chosen.err) == (0, "")
+    assert "share batches of 16 samples" in default.out
+    assert "batches of 16 per peer" in chosen.out
 
 
 def test_errors_have_the_format_of_the_option_log_format(

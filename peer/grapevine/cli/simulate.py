@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console
 
 from grapevine.launch.tasks.results import Results
-from grapevine.monitoring.terminal.console import ProgressLine, Reporter, mention_default
+from grapevine.monitoring.terminal.console import ProgressLine, Reporter
 from grapevine.monitoring.terminal.live import describe, summary
 from grapevine.options.config import TIMING, Config
 from grapevine.sim.simulate import simulate
@@ -23,7 +23,6 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
     """Simulate a run, write its report, and print its summary. The arguments are the options of the command. Raise Fatal or ConfigError."""
 
     def on_start() -> None:
-        mention_default(config)
         console.print(describe(config) + ", simulated", style="dim", soft_wrap=True)
         if config.method.shares_batches and config.peers > MANY_PEERS:
             console.print("all peers are connected, so this simulation is slow; with --algorithm dpsgd it is fast")

@@ -6,7 +6,7 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
@@ -22,7 +22,7 @@ from grapevine.launch.slots.start import Slot, configured_slot
 from grapevine.launch.tasks.results import Results, loss_of, make_evaluator
 from grapevine.monitoring.evaluation import pause_after
 from grapevine.monitoring.report.trackers import check_tracker
-from grapevine.monitoring.terminal.console import Reporter, mention_default
+from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config
 from grapevine.system.event_loop import Background, Signals, run_loop
@@ -38,14 +38,11 @@ def run_standalone(config: Config, console: Console) -> None:
     """Run the peer of `grapevine peer`. Raise Fatal or ConfigError."""
     slot, reporter = configured_slot(config), Reporter(console)
     with reporter.until_interrupted():
-        run_loop(run_peer(slot, reporter, on_listening=lambda: mention_default(config)))
+        run_loop(run_peer(slot, reporter))
 
 
-async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[], None] = lambda: None) -> None:
+async def run_peer(slot: Slot, reporter: Reporter) -> None:
     """Run a peer until it reaches a limit or the target loss, or receives a signal. Write its report and model, even after an error.
-
-    Args:
-        on_listening: Called once the options are validated and the peer accepts connections.
 
     Raises:
         ConfigError: If an option is invalid.
@@ -60,7 +57,7 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
         return
     with Results(slot.config, reporter) as results:
-        report, has_resumed = await _run(slot._replace(config=results.peer_config), reporter, results, on_listening)
+        report, has_resumed = await _run(slot._replace(config=results.peer_config), reporter, results)
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
     own = f" ({report['rounds']} since this start)" if has_resumed else f" (it took part in {report['rounds']})"
     own = "" if report["rounds"] == report["round"] else own
@@ -74,13 +71,10 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
     results.announce()
 
 
-async def _run(
-    slot: Slot, reporter: Reporter, results: Results, on_listening: Callable[[], None]
-) -> tuple[dict[str, Any], bool]:
+async def _run(slot: Slot, reporter: Reporter, results: Results) -> tuple[dict[str, Any], bool]:
     """Run the peer until it stops, and write its results. Return the report, and whether the peer has continued an existing run."""
 
     async def announce(bound: BoundPorts) -> Mapping[int, str]:
-        on_listening()
         _announce(slot, bound, reporter)
         return slot.address_book(bound.address)
 

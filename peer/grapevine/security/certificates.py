@@ -1,7 +1,7 @@
 """Derives the certificates for mutual TLS between peers from the cluster's secret.
 
 By default, each peer derives the same key of a certificate authority from the secret. With it, the peer issues its own
-certificate, which contains its peer id (its slot). docs/guides/several-machines.md describes what this protects against.
+certificate, which contains its peer id (its slot). docs/guides/security.md describes what this protects against.
 With per-site certificates, only the operator has the secret (authority_folder.py).
 """
 

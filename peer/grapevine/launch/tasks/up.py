@@ -38,7 +38,6 @@ from grapevine.launch.tasks.single_machine import SingleMachine
 from grapevine.monitoring.evaluation import pause_after
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
-from grapevine.monitoring.terminal.console import mention_default
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config
@@ -177,7 +176,6 @@ class LocalRun:
                 self._background.run(self._load), lambda: f"loading the data of task {config.task}"
             )
             task, num_elements = await unless_stopped(self.stop, loading)
-            mention_default(config)
             self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
             self.results.explain_missing_model()
             self.view.show_status(f"starting {config.peers} peers ...")

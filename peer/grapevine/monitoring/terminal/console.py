@@ -15,7 +15,6 @@ from typing import IO, Any, Final, cast
 from rich.console import Console
 from rich.text import Text
 
-from grapevine.options.config import Config
 from grapevine.system.event_loop import Interrupted
 from grapevine.system.logs import as_json, event
 from grapevine.system.own_process import print_notice
@@ -116,16 +115,6 @@ class Reporter:
             load = f"model.load_state_dict(load_file({str(path)!r}){'' if is_complete else ', strict=False'})"
             for line in ("from safetensors.torch import load_file", load):
                 self.console.print(line, style="cyan", markup=False, soft_wrap=True)
-
-
-def mention_default(config: Config) -> None:
-    """Mention the default algorithm if the user chose one that does not shard batches.
-
-    Call this after validation, so that an invalid option prints nothing but its error.
-    """
-    if "algorithm" in config.model_fields_set and not config.method.shares_batches and config.log_format == "text":
-        hint = f"{config.algorithm} gives each peer whole batches; the default algorithm shards each batch across the peers"
-        print_notice(hint)
 
 
 @contextmanager

@@ -181,6 +181,7 @@ def describe(config: Config) -> str:
     scenario = f", scenario {config.scenario}" if config.scenario != "none" else ""
     wire = f", {config.wire_dtype} on the wire" if config.wire_dtype not in (None, "fp32") else ""
     where = f"{config.peers} peers, {config.algorithm} {on_topology(config.topology)}, {how}"
+    where += f", batches of {config.batch_size} per peer"
     if config.method.shares_batches:
         where = f"{config.peers} peers share batches of {config.step_samples} samples"
     return f"{where}{wire}{scenario}{stragglers}, task {config.task}"
