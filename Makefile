@@ -1,4 +1,4 @@
-# make run    train the digits task on eight local peers, with peer 0 four times slower, and compare with a single machine
+# make run    train with D-PSGD on eight local peers, of which one is a straggler: with Non-blocking SGD, then with a barrier
 # make test   ruff, mypy, import contracts and the quick part of the tests; five minutes on two cores
 # make test-fast   the same without the tests marked slow or processes
 # make test-all    all tests that this host can run; some need root, a Docker engine, or the programs of .ci/install
@@ -9,8 +9,14 @@ BIN := $(VENV)/bin
 
 .PHONY: run test test-fast test-rest test-all durations lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
 
+DEMO := $(BIN)/grapevine up --config examples/straggler.toml
 run: $(VENV)/run-ready
-	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
+	@mkdir -p build
+	$(DEMO) --report build/non-blocking.json
+	@printf '\nFor comparison, the same run with a barrier. Each round now waits for the straggler.\n\n'
+	$(DEMO) --report build/barrier.json --closing barrier --save none
+	@$(BIN)/python -c 'import json; a, b = (json.load(open(f"build/{run}.json"))["seconds_to_target"] for run in ("non-blocking", "barrier")); \
+	  print(f"\nTime to the target loss: {a:.1f} s with Non-blocking SGD, {b:.1f} s with a barrier (speedup {b / a:.1f})")'
 
 test: lint types contracts unit
 

@@ -1,4 +1,5 @@
-# `docker compose up` starts a cluster of peers, Prometheus and Grafana. docs/guides/docker.md describes all settings.
+# `GRAPEVINE_ALGORITHM=dpsgd docker compose up` starts a gossip cluster, Prometheus and Grafana.
+# docs/guides/docker.md describes all settings.
 # Variables with the prefix GRAPEVINE_ are options of `grapevine peer`. Only this file uses the other variables.
 name: grapevine
 

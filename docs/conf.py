@@ -26,7 +26,7 @@ pygments_dark_style = "github-dark"
 
 #: The navigation of the site. Sphinx needs it in a page, where GitHub would show it as code.
 NAVIGATION = {
-    "": ["getting-started"],
+    "": ["getting-started", "tutorial"],
     "Guides": [
         "own-script",
         "speed",
@@ -34,7 +34,9 @@ NAVIGATION = {
         "federated",
         "start-a-cluster",
         "own-task",
-        "several-machines",
+        "standalone-peers",
+        "restarts",
+        "security",
         "networks",
         "faulty-peers",
         "docker",

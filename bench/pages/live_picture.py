@@ -1,6 +1,6 @@
 """Writes the picture of the live view in docs/getting-started.md: one frame of a real run with the options of `make run`, as SVG.
 
-python bench/pages/live_picture.py [--at 15] [--out docs/images/live-view.svg]
+python bench/pages/live_picture.py [--at 8] [--out docs/images/live-view.svg]
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.live import ProgressView, headline
 from grapevine.monitoring.terminal.table import Row, Screen, update_rows
 from grapevine.options.config import Config, validated
+from grapevine.options.sources import from_file
 from grapevine.system.event_loop import run_loop
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
@@ -43,15 +44,15 @@ class LastFrame(ProgressView):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--at", type=float, default=15.0, help="seconds of training")
+    parser.add_argument("--at", type=float, default=8.0, help="seconds of training")
     parser.add_argument("--out", type=Path, default=Path("docs/images/live-view.svg"))
     arguments = parser.parse_args()
     start_early()
-    options = {"straggler": ("0=4x",), "batch_size": 64, "lr": 0.3, "chunk_seconds": 0.1, "target_loss": 0.1}
+    options = from_file(Path(__file__).parents[2] / "examples/straggler.toml")
     config = validated({**options, "max_seconds": arguments.at, "metrics_port": -1, "save": "none"})
     frame = LastFrame(config)
     with Results(config, frame) as results:
-        run_loop(LocalRun(results, frame, alone=True).run())
+        run_loop(LocalRun(results, frame).run())
     frame.picture.save_svg(str(arguments.out), title="make run")
     print(arguments.out)
 

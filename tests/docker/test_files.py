@@ -18,7 +18,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from grapevine.options.config import OPTIONS, validated
-from grapevine.options.sources import ENV_PREFIX
+from grapevine.options.sources import ENV_PREFIX, load
 from grapevine.security.secret import VARIABLE
 
 ROOT = Path(__file__).parents[2]
@@ -196,6 +196,25 @@ def test_the_configuration_of_the_peers_is_valid_and_has_a_straggler() -> None:
     assert config.max_rounds is config.max_seconds is config.target_loss is None, (
         "the demonstration runs until the user stops it"
     )
+
+
+@pytest.mark.parametrize(
+    ("variables", "algorithm"),
+    [({}, "shared-batch"), ({"GRAPEVINE_TOPOLOGY": "ring"}, "relay"), ({"GRAPEVINE_CLOSING": "barrier"}, "dpsgd")],
+)
+def test_released_compose_commands_keep_their_algorithm(variables: dict[str, str], algorithm: str) -> None:
+    """Their volumes hold the checkpoints of this algorithm."""
+    assert SERVICES["peer"]["environment"]["GRAPEVINE_ALGORITHM"] is None
+    assert ENV_PREFIX not in (ROOT / ".env").read_text()
+    assert load({}, variables, ROOT / "docker" / "cluster.toml").algorithm == algorithm
+
+
+def test_the_compose_command_of_the_readme_runs_non_blocking_gossip() -> None:
+    (prefix,) = re.findall(r"^(.*)docker compose up", (ROOT / "README.md").read_text(), re.MULTILINE)
+    variables = dict(word.split("=") for word in prefix.split())
+    assert variables.keys() <= SERVICES["peer"]["environment"].keys()
+    config = load({}, variables, ROOT / "docker" / "cluster.toml")
+    assert (config.algorithm, config.closing) == ("dpsgd", "first")
 
 
 def test_the_image_uses_the_pinned_versions_and_an_unprivileged_user() -> None:

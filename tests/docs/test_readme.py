@@ -12,13 +12,15 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.options.config import validated
+from grapevine.options.scripts import read_options
 from tests.conftest import Grapevine
 from tests.ports import free_address
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 TASK_GUIDE = (ROOT / "docs/guides/own-task.md").read_text()
-MACHINES_GUIDE = (ROOT / "docs/guides/several-machines.md").read_text()
+MACHINES_GUIDE = (ROOT / "docs/guides/standalone-peers.md").read_text()
 COMMANDS = [
     line.split("#")[0].split()
     for page in ("../README.md", "getting-started.md", "guides/comparing.md")
@@ -26,8 +28,9 @@ COMMANDS = [
 ]
 #: All options on these pages must be options of `grapevine` or of a benchmark. Other pages also mention options of other programs.
 PAGES = [
-    *("getting-started.md", "guides/own-task.md", "guides/several-machines.md", "guides/comparing.md"),
+    *("getting-started.md", "guides/own-task.md", "guides/standalone-peers.md", "guides/comparing.md"),
     *("reference/algorithms.md", "reference/results.md", "reference/limits.md", "guides/speed.md"),
+    *("guides/restarts.md", "guides/security.md"),
 ]
 MOST_WORDS = 900
 #: The time limit of an example in seconds. Most examples need only a few seconds, but a busy machine can be much slower.
@@ -173,8 +176,30 @@ def test_the_cluster_examples_run(
     """To save time, each example trains for only three rounds. If it does not set the number of peers, it has only four."""
     monkeypatch.chdir(tmp_path)
     done = grapevine(*words, *(() if "--peers" in words else ("--peers", "4")), "--max-rounds", "3")
-    assert done.code == 0, done.err
+    assert (done.code, done.err) == (0, "")
     assert "wall time" in done.out
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+def test_make_run_compares_non_blocking_gossip_with_a_barrier(folder: Path) -> None:
+    done = start(f"GRAPEVINE_TARGET_LOSS=2 make -f '{ROOT}/Makefile' -o .venv/run-ready run", folder)
+    output, _ = done.communicate(timeout=2 * MAX_SECONDS)
+    assert done.returncode == 0, output
+    assert re.findall(r"dpsgd on a ring, ([\w-]+)", output) == ["non-blocking", "blocking"]
+    assert "s with a barrier (speedup" in output
+
+
+def test_the_table_of_default_algorithms_is_right() -> None:
+    table = (ROOT / "docs/reference/algorithms.md").read_text().split("| a script | a task |")[1].split("\n\n")[0]
+    rows = table.splitlines()[2:]
+    assert rows
+    for row in rows:
+        options, script, task = (cell.strip(" `") for cell in row.strip("|").split("|"))
+        given = {name.replace("-", "_"): value for name, value in re.findall(r"--(\S+) (\w+)", options)}
+        assert read_options(given, counts_peers=True).implied["algorithm"] == script, row
+        assert validated(given).algorithm == task, row
 
 
 @pytest.mark.slow
