@@ -79,7 +79,7 @@ ROWS = [
     Row("Grapevine, `matcha`", options="--algorithm matcha"),
     Row("Flower, a round in each epoch", rounds=1),
     Row("Flower, a round in each epoch, equal weights", rounds=1, weight="1"),
-    Row("Flower, 29 rounds in each epoch, equal weights", rounds=29, weight="1"),
+    Row("Flower, 28 rounds in each epoch, equal weights", rounds=28, weight="1"),
 ]
 
 
