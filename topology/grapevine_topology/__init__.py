@@ -3,6 +3,7 @@
 This package is pure mathematics. It imports neither `grapevine` nor torch. Its public name is `grapevine.topology`.
 """
 
+from grapevine_topology.declared_option import option
 from grapevine_topology.describe import describe, describe_varying, draw_facts, draw_rounds, draw_schedule
 from grapevine_topology.graph import (
     RANDOM_TOPOLOGIES,
@@ -70,6 +71,7 @@ __all__ = [
     "metropolis",
     "metropolis_row",
     "misra_gries",
+    "option",
     "periodic_rho",
     "reuse_solutions",
     "solutions",

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
+from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.graph import Topology
 from grapevine_topology.matcha import solve
 from grapevine_topology.schedule import MatchaSchedule, metropolis
@@ -46,18 +49,33 @@ def describe_varying(schedule: VaryingSchedule, rounds: int) -> dict[str, Any]:
     }
 
 
+def describe_directed(schedule: DirectedSchedule) -> dict[str, Any]:
+    """Return the properties of a directed topology as JSON values. The gap and the limits of the push-sum weights refer to one period."""
+    values, vectors = np.linalg.eig(schedule.product())
+    *_, second, first = np.argsort(np.abs(values))
+    stationary = np.abs(vectors[:, first])
+    return {
+        "num_peers": schedule.num_peers,
+        "num_edges": len({(i, j) for edges in schedule.rounds for i, j, _ in edges}),
+        "directed": True,
+        "spectral_gap": float(1 - abs(values[second])),
+        "push_sum_weights": (stationary / stationary.mean()).tolist(),
+        "rounds": [[list(edge) for edge in edges] for edges in schedule.rounds],
+    }
+
+
 def draw_rounds(facts: dict[str, Any], width: int = 110) -> str:
     """Format the edges of each round as one line, grouped by weight.
 
     Args:
-        facts: The result of `describe_varying`.
+        facts: The result of `describe_varying` or `describe_directed`.
         width: The maximum number of characters in a round's edge list.
     """
     lines = []
     for number, edges in enumerate(facts["rounds"]):
         by_weight: dict[str, list[str]] = {}
         for i, j, w in edges:
-            by_weight.setdefault(f"{w:.4g}", []).append(f"{i}-{j}")
+            by_weight.setdefault(f"{w:.4g}", []).append(f"{i}->{j}" if facts.get("directed") else f"{i}-{j}")
         parts = [f"{' '.join(pairs)} ({weight})" for weight, pairs in by_weight.items()]
         lines.append(f"{number:>5}  {_shorten('  '.join(parts) or 'no edges', width)}")
     return "\n".join(["round  edges (with their weight)", *lines])

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -77,6 +77,9 @@ class Topology:
     matchings: tuple[Matching, ...] | None = None
     weights: tuple[float, ...] | None = None
 
+    #: Whether the edge ``(i, j)`` of a plug-in means that only i sends to j. Its weight is the share that i sends, by default an equal one.
+    directed: ClassVar[bool] = False
+
     @classmethod
     def make_edges(cls, num_peers: int, seed: int) -> Iterable[Edge | WeightedEdge]:
         """Return the edges of a static plug-in topology. The result must be the same on every host.
@@ -86,7 +89,7 @@ class Topology:
             seed: The value of ``--seed``. Derive all random choices from it.
 
         Returns:
-            Undirected edges in any order: either all ``(i, j)``, for Metropolis weights, or all ``(i, j, weight)``. Duplicates count once.
+            Edges in any order: either all ``(i, j)``, for Metropolis weights, or all ``(i, j, weight)``. Duplicates count once.
 
         Raises:
             TopologyError: If the topology does not exist for this number of peers.
@@ -149,7 +152,7 @@ class Topology:
                 f"{self.name}: the graph is disconnected, {len(self.edges)} edges can't connect {self.num_peers} peers; number the"
                 " peers from 0 without gaps and add edges between the parts"
             )
-        reached = _reachable(self._neighbors)
+        reached = reachable(self._neighbors)
         if num_unreachable := self.num_peers - len(reached):
             unreachable = next(peer for peer in range(self.num_peers) if peer not in reached)
             raise TopologyError(
@@ -234,7 +237,7 @@ def _adjacency(num_peers: int, edges: Iterable[Edge]) -> list[list[int]]:
     return lists
 
 
-def _reachable(neighbors: Sequence[Sequence[int]]) -> set[int]:
+def reachable(neighbors: Sequence[Sequence[int]]) -> set[int]:
     """Return the peers that are reachable from peer 0, given the neighbours of each peer."""
     reached, frontier = {0}, [0]
     while frontier:
@@ -401,7 +404,7 @@ def _draw_connected(n: int, seed: int, draw: Callable[[Random], set[Edge] | None
     """
     for attempt in range(MAX_ATTEMPTS):
         edges = draw(Random(stable_seed(seed, "graph", attempt)))
-        if edges is not None and len(_reachable(_adjacency(n, edges))) == n:
+        if edges is not None and len(reachable(_adjacency(n, edges))) == n:
             return edges
     raise TopologyError(f"none of {MAX_ATTEMPTS} random graphs of {n} peers was connected; {hint}")
 
@@ -452,9 +455,7 @@ def build(
     if name.endswith(".json") or "/" in name or os.sep in name or Path(name).is_file():
         return from_file(Path(name), num_peers)
     hint = suggest(name, (*TOPOLOGIES, *VARYING))
-    raise TopologyError(
-        f"--topology: unknown topology {name!r}; {hint} (or give a JSON file of edges, or module:Class)"
-    )
+    raise TopologyError(f"--topology: unknown topology {name!r}; {hint} (or give an existing file, or module:Class)")
 
 
 def from_file(path: Path, num_peers: int | None = None) -> Topology:
@@ -470,7 +471,7 @@ def from_file(path: Path, num_peers: int | None = None) -> Topology:
     try:
         content = json.loads(path.read_bytes())  # finds out the encoding, also with a byte-order mark
     except OSError as error:
-        raise TopologyError(f"{path}: {error.strerror}; give a JSON file of edges") from None
+        raise TopologyError(f"{path}: {error.strerror}; give a file with edges or a mixing matrix") from None
     except (ValueError, RecursionError) as error:
         raise TopologyError(f"{path}: not valid JSON: {error}; give a list of edges [i, j]") from None
     if not isinstance(content, list) or not content:
@@ -480,35 +481,40 @@ def from_file(path: Path, num_peers: int | None = None) -> Topology:
     weights = edge_weights(str(path), list(itertools.chain.from_iterable(parsed)))
     groups = [[edge for edge, _ in group] for group in parsed]
     edges = sorted(itertools.chain.from_iterable(groups))
-    ids = sorted(set(itertools.chain.from_iterable(edges)))
-    num_found = len(ids)
-    missing = next((expected for expected, found in enumerate(ids) if expected != found), None)
-    if missing is not None:
-        raise TopologyError(
-            f"{path}: the {num_found} peers must have the numbers 0 to {num_found - 1}, but no edge has peer {missing}"
-        )
+    num_found = count_peers(str(path), edges)
     if num_peers is not None and num_peers != num_found:
         raise TopologyError(f"{path}: the file has {num_found} peers, not {num_peers}; use --peers {num_found}")
     matchings = tuple(tuple(sorted(group)) for group in groups) if has_matchings else None
     return Topology(path.stem, num_found, tuple(edges), matchings, weights)
 
 
+def count_peers(source: str, edges: Iterable[Edge]) -> int:
+    """Return the number of peers in these edges. Raise TopologyError unless their ids count from 0 without gaps."""
+    ids = sorted(set(itertools.chain.from_iterable(edges)))
+    missing = next((expected for expected, found in enumerate(ids) if expected != found), None)
+    if missing is not None:
+        raise TopologyError(
+            f"{source}: the {len(ids)} peers must have the numbers 0 to {len(ids) - 1}, but no edge has peer {missing}"
+        )
+    return len(ids)
+
+
 def _is_list_of_edges(entry: object) -> bool:
     return isinstance(entry, list) and all(isinstance(edge, list) for edge in entry)
 
 
-def parse_edge(source: str, entry: object) -> tuple[Edge, float | None]:
-    """Return the sorted pair and the weight of an entry [i, j] or [i, j, weight]. Raise TopologyError, whose message names `source`."""
+def parse_edge(source: str, entry: object, *, is_directed: bool = False) -> tuple[Edge, float | None]:
+    """Return the pair, sorted if it is undirected, and the weight of an entry [i, j] or [i, j, weight]. Raise TopologyError."""
     if isinstance(entry, list | tuple | np.ndarray):
         entry = [value.item() if isinstance(value, np.generic) else value for value in entry]
     advice = "write the numbers of two different peers, as in [0, 1], or with a weight, as in [0, 1, 0.25]"
     if isinstance(entry, list) and not any(isinstance(value, bool) for value in entry):
         match entry:
             case [int(i), int(j)] if i != j and min(i, j) >= 0:
-                return _sorted(i, j), None
+                return (i, j) if is_directed else _sorted(i, j), None
             case [int(i), int(j), int() | float() as weight] if min(i, j) >= 0:
                 if i != j:
-                    return _sorted(i, j), weight
+                    return (i, j) if is_directed else _sorted(i, j), weight
                 advice = "leave out self-weights, because each peer gets 1 minus the sum of its edge weights"
     text = json.dumps(entry, default=repr)
     shown = text if len(text) <= 40 else f"{text[:37]}..."
@@ -525,8 +531,8 @@ def edge_weights(source: str, entries: Sequence[tuple[Edge, float | None]]) -> t
             raise TopologyError(f"{source}: edge {list(edge)} has no weight; give a weight to all edges or to none")
         if edge in weights and weights[edge] != weight:
             raise TopologyError(
-                f"{source}: edge {list(edge)} has the weights {weights[edge]} and {weight}, but the mixing matrix must be symmetric; "
-                "list each edge once"
+                f"{source}: edge {list(edge)} has the weights {weights[edge]} and {weight}, so list it once; "
+                "the mixing matrix of an undirected graph must be symmetric"
             )
         weights[edge] = weight
     return tuple(weights[edge] for edge in sorted(weights))

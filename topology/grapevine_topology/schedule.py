@@ -85,12 +85,13 @@ class RoundPlan(NamedTuple):
     Attributes:
         round: The round, counted from 0.
         peer: The id of this peer.
-        neighbors: The peers to exchange with, in ascending order. May be empty.
+        neighbors: The peers to exchange with, in either direction and in ascending order. May be empty.
         weights: The mixing weight of each neighbour, in the same order.
-        self_weight: The weight of this peer's own vector. All weights sum to 1.
+        self_weight: The weight of this peer's own vector. It sums to 1 with `weights`, or on a directed graph with `out_weights`.
         active_matchings: For MATCHA, the matchings that are active in this round.
         alternatives: For asynchronous algorithms, the neighbours to try in turn if the chosen one is unavailable.
         requesters: For asynchronous algorithms, the neighbours that may choose this peer at any time.
+        out_weights: On a directed graph, the share that each neighbour gets from this peer: its column of W. Otherwise None.
     """
 
     round: int
@@ -101,10 +102,25 @@ class RoundPlan(NamedTuple):
     active_matchings: tuple[int, ...] = ()
     alternatives: tuple[int, ...] = ()
     requesters: tuple[int, ...] = ()
+    out_weights: tuple[float, ...] | None = None
+
+    @property
+    def in_neighbors(self) -> dict[int, float]:
+        """The peers j that send to this peer i, each with W[i, j]."""
+        return {j: weight for j, weight in zip(self.neighbors, self.weights, strict=True) if weight}
+
+    @property
+    def out_neighbors(self) -> dict[int, float]:
+        """The peers j to which this peer i sends, each with W[j, i]. On an undirected graph, they equal `in_neighbors`."""
+        return {j: weight for j, weight in zip(self.neighbors, self.out_weights or self.weights, strict=True) if weight}
 
     def lazy(self) -> RoundPlan:
         """Return the plan for the lazy mixing matrix (I + W) / 2, which has no negative eigenvalues."""
-        return self._replace(weights=tuple(each / 2 for each in self.weights), self_weight=(1 + self.self_weight) / 2)
+        return self._replace(
+            weights=tuple(each / 2 for each in self.weights),
+            self_weight=(1 + self.self_weight) / 2,
+            out_weights=self.out_weights and tuple(each / 2 for each in self.out_weights),
+        )
 
 
 @runtime_checkable
@@ -112,7 +128,7 @@ class Schedule(Protocol):
     """The mixing matrices of all rounds. `Algorithm.make_schedule` derives a schedule from the topology.
 
     Every peer computes the schedule on its own, so it must be deterministic. It must also be symmetric: if j is a neighbour of i in a
-    round, then i is a neighbour of j with the same weight. For a time-varying ``--topology``, override `Topology.make_rounds` instead.
+    round, then i is a neighbour of j with the same weight. For a time-varying or directed graph, subclass `Topology` instead.
 
     Example:
         An algorithm that samples matchings like MATCHA::

@@ -15,6 +15,7 @@ from grapevine.protocols.gossip.algorithm import (
     mix_,
     mixing_weights,
 )
+from grapevine.protocols.gossip.algorithm_metrics import CounterMetric, GaugeMetric
 from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Exchange, Inbox
 from grapevine.protocols.gossip.gossip_round import (
     GossipAlgorithm,
@@ -24,13 +25,15 @@ from grapevine.protocols.gossip.gossip_round import (
     local_step,
     mix_with_neighbors,
 )
-from grapevine_topology import RoundPlan, Schedule
+from grapevine_topology import RoundPlan, Schedule, option
 
 __all__ = [
     "Accumulate",
     "Accumulated",
     "Algorithm",
+    "CounterMetric",
     "Exchange",
+    "GaugeMetric",
     "GossipAlgorithm",
     "Inbox",
     "Optimizer",
@@ -48,4 +51,5 @@ __all__ = [
     "mix_",
     "mix_with_neighbors",
     "mixing_weights",
+    "option",
 ]

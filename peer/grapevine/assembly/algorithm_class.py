@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dis
 import inspect
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 from grapevine.assembly.checked_round import CheckedRound
-from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors
+from grapevine.assembly.plug_in_options import canonical, declarations
+from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors, with_options
+from grapevine.options.config import Config
 from grapevine.options.methods import METHODS, PlugInOptions
 from grapevine.options.plug_ins import PlugInFailed
 from grapevine.protocols.gossip.algorithm import (
@@ -18,10 +20,12 @@ from grapevine.protocols.gossip.algorithm import (
     RoundGenerator,
     ScheduleOptions,
 )
+from grapevine.protocols.gossip.algorithm_metrics import AlgorithmMetric
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.protocols.gossip.gossip_round import GossipAlgorithm
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine_topology import RoundPlan, Schedule
+from grapevine_topology.declared_option import DeclaredOption
 
 #: A plug-in's own state may assume fresh averages and fixed neighbours. So such a plug-in has these traits only if it declares them.
 _TRAITS_WITHOUT_STATE = frozenset({"tolerates_staleness", "supports_healing", "supports_growth"})
@@ -30,6 +34,28 @@ _TRAITS_WITHOUT_STATE = frozenset({"tolerates_staleness", "supports_healing", "s
 def algorithm_class(name: str) -> type[Algorithm]:
     """Return a built-in algorithm, or import the plug-in `module:Class`, which the local user must have named. Raise ConfigError."""
     return ALGORITHMS[name] if name in ALGORITHMS else _load(name)
+
+
+def configured_class(config: Config) -> type[Algorithm]:
+    """Return the class of a run's algorithm, with the values of --algorithm-option. Raise ConfigError."""
+    kind = algorithm_class(config.algorithm)
+    return kind if config.algorithm in ALGORITHMS else _configured(kind, config.algorithm_options)
+
+
+def option_names(algorithm: str) -> set[str]:
+    """Return the names that --algorithm-option accepts for this algorithm."""
+    return set(declarations(algorithm_class(algorithm), DeclaredOption))
+
+
+def options_in_handshake(config: Config) -> str:
+    """Return all options of a plug-in algorithm as one text. It includes the defaults, which may differ between two copies of its code."""
+    return canonical({name: getattr(configured_class(config), name) for name in option_names(config.algorithm)})
+
+
+@lru_cache(maxsize=8)  # a simulator calls this for each of its peers
+def _configured(kind: type[Algorithm], given: tuple[str, ...]) -> type[Algorithm]:
+    configured: type[Algorithm] = with_options("--algorithm", kind.name, kind, given)
+    return configured
 
 
 @cache
@@ -49,6 +75,7 @@ def _load(spec: str) -> type[Algorithm]:
                 for attribute in self.saved_attributes:
                     if not hasattr(self, attribute):
                         raise TypeError(f"it must set {attribute!r}, which is in saved_attributes")
+                _check_attributes(plug_in, self)
 
         @classmethod
         def make_schedule(cls, options: ScheduleOptions) -> Schedule:
@@ -75,24 +102,41 @@ def _load(spec: str) -> type[Algorithm]:
     return CheckedPlugIn
 
 
+def _check_attributes(plug_in: type, algorithm: object) -> None:
+    """Raise TypeError if an instance attribute would make an option or a metric ineffective."""
+    options, metrics = declarations(plug_in, DeclaredOption), declarations(plug_in, AlgorithmMetric)
+    for name, value in vars(algorithm).items():
+        if name in options:
+            raise TypeError(f"the attribute self.{name} hides the option {name!r}; rename the option")
+        if isinstance(value, DeclaredOption | AlgorithmMetric) and name not in metrics:
+            raise TypeError(f"{name!r} must be declared in the body of the class")
+
+
 def _is_built_in(kind: type) -> bool:
     return kind in GossipAlgorithm.__mro__ or kind in ALGORITHMS.values()
 
 
 def _may_keep_state(name: str, member: object) -> bool:
-    """Return False only for a class member that is a constant, or a method that assigns to no attribute, item or global."""
+    """Return False only for a class member that is a constant, option or metric, or a method that assigns to no attribute, item or global."""
     if name.startswith(("__", "_abc_")):
         return name == "__init__"
     if (code := getattr(getattr(member, "__func__", member), "__code__", None)) is not None:
         stores = {"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"}
         return any(each.opname in stores for each in dis.get_instructions(code))
-    return not isinstance(member, int | float | str | tuple)
+    return not isinstance(member, int | float | str | tuple | DeclaredOption | AlgorithmMetric)
 
 
 def _problem_of(plug_in: type[Algorithm]) -> str | None:
     """Return why a class can't be a plug-in, or None."""
     if inspect.isabstract(plug_in):
         return f"must implement {', '.join(sorted(plug_in.__abstractmethods__))}()"
+    metrics = declarations(plug_in, AlgorithmMetric)
+    for name in (*declarations(plug_in, DeclaredOption), *metrics):
+        if name == "name" or hasattr(GossipAlgorithm, name):
+            return f"has an option or metric {name!r}, but the base class uses this name; rename it"
+    for name in metrics:
+        if not name.isascii() or name.rpartition("_")[2] in ("total", "info", "created"):
+            return f"has the metric {name!r}; use an ASCII name that does not end in total, info or created, which Prometheus reserves"
     for trait in ("has_rounds", "shares_batches", "has_parameter_server"):
         if getattr(plug_in, trait) != getattr(Algorithm, trait):
             return f"sets {trait} = {getattr(plug_in, trait)}, which only built-in algorithms support"

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from grapevine.assembly.algorithm_class import algorithm_class
+from grapevine.assembly.algorithm_class import algorithm_class, configured_class, options_in_handshake
 from grapevine.assembly.plug_ins import load_topology
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
@@ -27,6 +27,7 @@ from grapevine.options.methods import (
 )
 from grapevine.options.plug_ins import is_plug_in
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
+from grapevine.options.topology_file import static_graph
 from grapevine.protocols.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.protocols.gossip.closing import Backups, ClosingPolicy, make_closing
@@ -47,9 +48,9 @@ from grapevine_topology import (
     Schedule,
     Topology,
     TopologyError,
-    build,
     build_varying,
 )
+from grapevine_topology.directed import DirectedSchedule
 
 #: The errors that invalid options, topologies, tasks or data sets raise. Their messages are written for the user.
 BAD_INPUT = (ConfigError, TopologyError, TaskError, PartitionError, StragglerError)
@@ -63,7 +64,12 @@ def check_method(config: Config) -> None:
 
 
 def _conflicts(config: Config) -> Iterator[str]:
-    kind, name, wire = algorithm_class(config.algorithm), config.algorithm, wire_dtype(config)
+    kind, name, wire = configured_class(config), config.algorithm, wire_dtype(config)
+    if _is_directed(config) and not kind.supports_directed_topology:
+        yield (
+            f"--topology: {config.topology} is directed, but {name} needs symmetric mixing; use an undirected graph, or a plug-in "
+            "algorithm with supports_directed_topology = True, such as stochastic gradient push"
+        )
     if kind.has_rounds and config.closing == "none":
         yield f"--closing: none is for algorithms without rounds, and {name} has rounds; leave it out"
     other = "leave it out, or choose an --algorithm with rounds, for instance dpsgd"
@@ -124,9 +130,14 @@ def _plug_in_conflicts(config: Config, kind: type[Algorithm]) -> Iterator[str]:
         yield f"--algorithm: {name} needs a static graph; if it converges on time-varying graphs, set supports_varying_topology = True"
 
 
+def _is_directed(config: Config) -> bool:
+    return config.topology not in (*TOPOLOGIES, *VARYING) and isinstance(make_topology(config)[1], DirectedSchedule)
+
+
 def _is_time_varying(config: Config) -> bool:
     if is_plug_in(config.topology):
-        return not isinstance(load_topology(config.topology, config.peers, config.seed), Topology)
+        loaded = load_topology(config.topology, config.peers, config.seed, config.topology_options)
+        return not isinstance(loaded, Topology) and len(loaded.rounds) > 1
     return config.topology in VARYING
 
 
@@ -150,15 +161,16 @@ def _check_degrees(config: Config, topology: Topology) -> None:
 
 
 def make_topology(config: Config) -> tuple[Topology, Schedule | None]:
-    """Return the graph of --topology, and its schedule if it is time-varying. Raise TopologyError or ConfigError."""
+    """Return the graph of --topology, and its schedule if it is time-varying or directed. Raise TopologyError or ConfigError."""
     graph = config.options_of("topology")
     if config.topology in VARYING:
         varying = build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
         return varying.control_graph(0), varying
     if is_plug_in(config.topology):
-        loaded = load_topology(config.topology, config.peers, config.seed)
-        return (loaded, None) if isinstance(loaded, Topology) else (loaded.control_graph(0), loaded)
-    return build(config.topology, config.peers, seed=config.seed, **graph), None
+        loaded = load_topology(config.topology, config.peers, config.seed, config.topology_options)
+    else:
+        loaded = static_graph(config, config.peers)
+    return (loaded, None) if isinstance(loaded, Topology) else (loaded.control_graph(0), loaded)
 
 
 def has_unused_weights(config: Config) -> bool:
@@ -188,9 +200,7 @@ def make_schedule(config: Config, *, ignore_weights: bool = False) -> Schedule:
     if isinstance(config.method, RandomGraphs) and (every := config.method.random_graph_every):
         graph = config.options_of("topology")
         varying = RandomGraphSchedule(topology.name, config.peers, every=every, seed=config.seed, **graph)
-    return algorithm_class(config.algorithm).make_schedule(
-        ScheduleOptions(topology, config.seed, config.method, varying)
-    )
+    return configured_class(config).make_schedule(ScheduleOptions(topology, config.seed, config.method, varying))
 
 
 def wire_dtype(config: Config) -> WireDtype:
@@ -216,6 +226,8 @@ def handshake_options(config: Config) -> dict[str, object]:
     values = alike(in_effect(config))
     if values.get("consensus_step") == wire_dtype(config).fraction:
         values["consensus_step"] = None  # this default follows from wire_dtype, which is compared too
+    if own := options_in_handshake(config):
+        values["algorithm_options"] = own
     return values
 
 
@@ -346,7 +358,7 @@ def make_algorithm(
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
         state.base_learning_rate = optimizer.base_learning_rate
-    return algorithm_class(config.algorithm)(state)
+    return configured_class(config)(state)
 
 
 def make_shares(config: Config, task: Task, data: Dataset[Any], num_slots: int = 0) -> list[DataShare]:

@@ -11,10 +11,12 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any
 
+from grapevine.assembly.plug_in_options import option_values
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.user_modules import searched_first
 from grapevine_topology import Topology, TopologyError
 from grapevine_topology.custom import from_rounds
+from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.suggestion import suggest
 from grapevine_topology.varying import PeriodicSchedule
 
@@ -76,12 +78,22 @@ def load_class(option: str, spec: str, base: type, public_module: str) -> Any:
     return found
 
 
+def with_options(option: str, spec: str, plug_in: type, given: tuple[str, ...]) -> Any:
+    """Return a subclass whose attributes have the values of the plug-in's options, or the class if it has none. Raise ConfigError."""
+    with reporting_errors(option, spec, "to declare its options"):
+        values = option_values(f"{option}-option", spec, plug_in, given)
+        return type(plug_in.__name__, (plug_in,), values) if values else plug_in
+
+
 @lru_cache(maxsize=8)
-def load_topology(spec: str, num_peers: int, seed: int) -> Topology | PeriodicSchedule:
-    """Return the graph of a plug-in topology, or its schedule if it is time-varying. Raise ConfigError or TopologyError."""
+def load_topology(
+    spec: str, num_peers: int, seed: int, options: tuple[str, ...] = ()
+) -> Topology | PeriodicSchedule | DirectedSchedule:
+    """Return the graph of a plug-in topology, or its schedule if it is time-varying or directed. Raise ConfigError or TopologyError."""
     plug_in = load_class("--topology", spec, Topology, "grapevine.topology")
     for method in ("make_edges", "make_rounds"):
         if inspect.isfunction(inspect.getattr_static(plug_in, method)):
             raise ConfigError(f"--topology: {spec} must define {method}(cls, num_peers, seed) with @classmethod")
+    plug_in = with_options("--topology", spec, plug_in, options)
     with reporting_errors("--topology", spec, f"for {num_peers} peers"):
-        return from_rounds(spec, num_peers, plug_in.make_rounds(num_peers, seed))
+        return from_rounds(spec, num_peers, plug_in.make_rounds(num_peers, seed), is_directed=plug_in.directed is True)

@@ -212,7 +212,10 @@ def invite(address: AnyPeer, secret_file: SecretFile = None, certificates: Certi
 
 
 @app.command()
-@with_options(["peers", "topology", "base_k", "degree", "probability", "radius", "budget", "seed"], algorithm="matcha")
+@with_options(
+    ["peers", "topology", "topology_options", "base_k", "degree", "probability", "radius", "budget", "seed"],
+    algorithm="matcha",
+)
 def plan(
     config: Config,
     as_json: AsJson = False,

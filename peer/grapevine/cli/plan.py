@@ -15,13 +15,13 @@ from grapevine.monitoring.terminal.console import ProgressLine
 from grapevine.options.config import CHOICE_OPTIONS, Config
 from grapevine.options.methods import MatchaOptions
 from grapevine.options.plug_ins import is_plug_in
+from grapevine.options.topology_file import static_graph
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import (
     TOPOLOGIES,
     VARYING,
     MatchaSchedule,
     Topology,
-    build,
     build_varying,
     describe,
     describe_varying,
@@ -29,6 +29,8 @@ from grapevine_topology import (
     draw_schedule,
     reuse_solutions,
 )
+from grapevine_topology.describe import describe_directed
+from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.graph import TOLERANCE, consensus_error
 from grapevine_topology.matcha import STEPS, compute
 from grapevine_topology.varying import PeriodicSchedule, VaryingSchedule
@@ -38,9 +40,12 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
     """Print the topology, and which peers exchange in the first rounds. Raise TopologyError if the topology is impossible, and ConfigError
     if an option has no effect."""
     for name, sentence in config.misplaced().items():
-        if CHOICE_OPTIONS[name].choice == "topology":
+        if name == "topology_options" or (name in CHOICE_OPTIONS and CHOICE_OPTIONS[name].choice == "topology"):
             raise ConfigError(sentence)
     topology = _build(config)
+    if isinstance(topology, DirectedSchedule):
+        _show_directed(topology, console, as_json=as_json)
+        return
     if not isinstance(topology, Topology):
         _show_varying(topology, console, as_json=as_json, rounds=rounds)
         return
@@ -63,13 +68,13 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
     _print(console, rows, draw_schedule(MatchaSchedule(topology, budget, config.seed), rounds=rounds))
 
 
-def _build(config: Config) -> Topology | VaryingSchedule:
+def _build(config: Config) -> Topology | VaryingSchedule | DirectedSchedule:
     options = config.options_of("topology")
     if is_plug_in(config.topology):
-        return load_topology(config.topology, config.peers, config.seed)
+        return load_topology(config.topology, config.peers, config.seed, config.topology_options)
     if config.topology in VARYING:
         return build_varying(config.topology, config.peers, seed=config.seed, k=options.get("base_k"))
-    return build(config.topology, _peers(config), seed=config.seed, **options)
+    return static_graph(config, _peers(config))
 
 
 def _progress() -> Callable[[], None]:
@@ -106,6 +111,20 @@ def _show_varying(schedule: VaryingSchedule, console: Console, *, as_json: bool,
         rows["contraction"] = (
             f"{schedule.contraction:.6f}  expected factor per round for the squared distance from the mean, in the worst case"
         )
+    _print(console, rows, draw_rounds(facts))
+
+
+def _show_directed(schedule: DirectedSchedule, console: Console, *, as_json: bool) -> None:
+    facts = describe_directed(schedule)
+    if as_json:
+        print(json.dumps(facts))  # noqa: T201
+        return
+    weights = facts["push_sum_weights"]
+    rows = {
+        "topology": f"{schedule.name}, {facts['num_peers']} peers, {facts['num_edges']} directed edges",
+        "spectral gap": f"{facts['spectral_gap']:.6f}  of the column-stochastic mixing in the rounds below, which repeat",
+        "push-sum weights": f"{min(weights):.4g} to {max(weights):.4g}  in the limit",
+    }
     _print(console, rows, draw_rounds(facts))
 
 

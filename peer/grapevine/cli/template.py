@@ -10,11 +10,13 @@ from pathlib import Path
 from grapevine.cli.options import PANELS, described
 from grapevine.options.config import CHOICE_OPTIONS, declared, is_alike
 from grapevine.options.methods import METHODS
+from grapevine.options.plug_ins import OPTION_TABLES
 from grapevine.system.exit_codes import ConfigError
 
 #: Options for which a task, a script or an algorithm may have other defaults. The template does not set them.
 VARIABLE_DEFAULTS = {
     *("batch_size", "chunks", "lr", "optimizer", "listen", "weighting", "preset", "start_timeout"),
+    *OPTION_TABLES,  # TOML does not allow a table of the same name as an earlier key
     *itertools.chain(*(kind.shared_defaults({"backup_workers": 1}) for kind in METHODS.values())),
 }
 COLUMNS = 80

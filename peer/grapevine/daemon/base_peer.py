@@ -28,7 +28,7 @@ from grapevine.members.findings import finding_of, findings
 from grapevine.members.records import Checkpoint, Member, State
 from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
-from grapevine.monitoring.metrics import MeteredPeer
+from grapevine.monitoring.metrics import MeteredPeer, plug_in_metrics
 from grapevine.monitoring.prometheus_metrics import LoopLag, PeerMetrics
 from grapevine.monitoring.report.edge_rates import EdgeRates
 from grapevine.monitoring.report.figures import Measured, PeerSummary, with_further
@@ -132,7 +132,8 @@ class BasePeer(ABC):
         self._background: list[asyncio.Task[None]] = []
         self._trainer_kind = "process" if parts is None else parts.trainer_kind
         self.transport = make_transport(self)
-        self.metrics = PeerMetrics(name_of(config.run), peer, identity.settings)
+        extra = () if parts is None else plug_in_metrics(parts.algorithm)
+        self.metrics = PeerMetrics(name_of(config.run), peer, identity.settings, extra)
         self.monitor = ClusterMonitor(peer, config, schedule, self._digest, self.links)
         self.control = ControlLinks(
             config, identity, schedule, parts, self.transport, self.metrics, self.monitor, spans, self._rival_seen.set

@@ -18,6 +18,7 @@ from typing import Any, Final
 import torch
 
 from grapevine.assembly.parts import in_effect
+from grapevine.assembly.plug_in_options import declarations
 from grapevine.members.absence import Absence
 from grapevine.members.findings import finding_of
 from grapevine.members.links import ROUTES, LinkStatus
@@ -28,6 +29,8 @@ from grapevine.monitoring.report.edge_rates import MAX_LABELS, OTHER, EdgeRates
 from grapevine.monitoring.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.options.config import Config
+from grapevine.protocols.gossip.algorithm import Algorithm
+from grapevine.protocols.gossip.algorithm_metrics import AlgorithmMetric
 from grapevine.protocols.gossip.broadcast import Broadcast
 from grapevine.protocols.gossip.coordination import Coordination, Status
 from grapevine.system.version import __version__
@@ -131,6 +134,16 @@ def metrics_of(figures: type[PeerSummary]) -> list[Metric]:
 
     shown = (figure.metadata for figure in fields(figures) if figure.metadata["metric"])
     return [declare(figure["metric"], figure["meaning"], figure["source"]) for figure in shown]
+
+
+def plug_in_metrics(algorithm: Algorithm) -> list[Metric]:
+    """Return the metrics that the class of an algorithm declares."""
+
+    def declare(name: str) -> Metric:
+        own: AlgorithmMetric = getattr(algorithm, name)
+        return Metric(f"grapevine_plugin_{name}{own.suffix}", own.help, read=lambda peer: own.value)
+
+    return [*map(declare, declarations(type(algorithm), AlgorithmMetric))]
 
 
 def _chosen(state: str, among: Iterable[str]) -> dict[str, float]:

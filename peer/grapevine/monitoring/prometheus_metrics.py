@@ -29,17 +29,19 @@ class PeerMetrics(Collector):
         run: The `run` label of every series.
         peer: The `peer` label of every series.
         options: Names of the options that peers compare in the handshake.
+        extra: The metrics of a plug-in.
 
     Attributes:
         source: The running peer that supplies the remaining metrics, or None before it starts.
     """
 
-    def __init__(self, run: str, peer: int, options: Collection[str] = ()) -> None:
+    def __init__(self, run: str, peer: int, options: Collection[str] = (), extra: Collection[Metric] = ()) -> None:
         self.registry = CollectorRegistry()
         self.registry.register(self)
         self.source: MeteredPeer | None = None
         self._everywhere = dict(zip(metrics.EVERYWHERE, (run, str(peer)), strict=True))
         self._refusals = frozenset((*metrics.REFUSALS, *options))
+        self._extra = extra
         self._counted = CollectorRegistry()
         ProcessCollector(registry=self._counted)
         self._counters: dict[str, Counter] = {}
@@ -102,7 +104,7 @@ class PeerMetrics(Collector):
         if self.source is None:
             return
         declared = {metric.name: metric for metric in (*METRICS, *metrics.metrics_of(self.source.figures))}
-        for metric in declared.values():
+        for metric in (*declared.values(), *self._extra):
             values = None if metric.read is None else metric.read(self.source)
             if values is not None and values != {}:
                 values = values if isinstance(values, Mapping) else {(): values}

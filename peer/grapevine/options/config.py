@@ -44,10 +44,10 @@ from grapevine.options.methods import (
     PlugInOptions,
     SharedBatchOptions,
 )
-from grapevine.options.plug_ins import is_class_spec, is_plug_in
+from grapevine.options.plug_ins import OPTION_TABLES, is_class_spec, is_plug_in, option_texts
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.wire_dtype import WireDtype
-from grapevine_topology import VARYING
+from grapevine_topology import TOPOLOGIES, VARYING
 from grapevine_topology.suggestion import suggest
 
 #: The name of the task without a model, with which the simulator measures only times. Real processes do not support it.
@@ -59,7 +59,7 @@ SCRIPT = "script"
 MAX_PEERS = 100_000
 
 #: Options that have another name on the command line. The user repeats `--address` for each address, so this name is in the singular.
-FLAGS = {"addresses": "--address"}
+FLAGS = {"addresses": "--address", "algorithm_options": "--algorithm-option", "topology_options": "--topology-option"}
 
 
 #: Options of real processes, which the simulator does not have.
@@ -118,9 +118,17 @@ class Config(BaseModel):
     topology: str = Field(
         "ring",
         description="Communication graph: ring, torus, complete, star, exponential, random-regular, erdos-renyi, "
-        "geometric, the time-varying graphs base and equidyn, a JSON file with edges and optional weights, or module:Class for a "
+        "geometric, the time-varying graphs base and equidyn, a file with edges or a mixing matrix, or module:Class for a "
         "plug-in (default: complete for "
         "shared-batch and noloco, star for sync-sgd and async-sgd, else ring) [alike]",
+    )
+    algorithm_options: tuple[str, ...] = Field(
+        (), description="NAME=VALUE: set an option of a plug-in algorithm. May be repeated [alike]"
+    )
+    topology_options: tuple[str, ...] = Field(
+        (),
+        description="NAME=VALUE: set an option of a plug-in topology. May be repeated. For an ambiguous topology file, set format to "
+        "edges, directed-edges, mixing or adjacency [alike]",
     )
 
     # format of vectors on the network
@@ -353,6 +361,11 @@ class Config(BaseModel):
     def _split(cls, value: object) -> object:
         return split_list(value)
 
+    @field_validator(*OPTION_TABLES, mode="before")
+    @classmethod
+    def _option_table(cls, value: object) -> object:
+        return tuple(f"{name}={text}" for name, text in sorted(option_texts(value).items()))
+
     @model_validator(mode="wrap")
     @classmethod
     def _with_choice_options(cls, values: Any, handler: ModelWrapValidatorHandler[Config]) -> Config:
@@ -423,6 +436,11 @@ class Config(BaseModel):
             sentences[name] = (
                 f"{flag(name)}: {getattr(self, choice)} does not have this option; it is for {flag(choice)} {having}"
             )
+        for choice, built_in in (("algorithm", METHODS), ("topology", (*TOPOLOGIES, *VARYING))):
+            if getattr(self, name := f"{choice}_options") and (value := getattr(self, choice)) in built_in:
+                sentences[name] = (
+                    f"{flag(name)}: {value} is built in, and this option is for {flag(choice)} module:Class"
+                )
         return sentences
 
     @property
@@ -566,8 +584,8 @@ def _sentence(error: ValidationError) -> str:
 
 
 #: `alike` leaves out these options, because two peers compare them separately when they connect. The topology may be a file, so they
-#: compare a hash of the schedule instead.
-_CHECKED_ELSEWHERE = {"run", "peers", "topology"}
+#: compare a hash of the schedule instead. The options of a plug-in are compared after their conversion.
+_CHECKED_ELSEWHERE = {"run", "peers", "topology", *OPTION_TABLES}
 
 
 def is_alike(name: str) -> bool:

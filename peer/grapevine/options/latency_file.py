@@ -37,8 +37,8 @@ def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArr
     Args:
         unit: A key of `UNITS`. If None, use the unit in the table's header, or else seconds.
     """
-    names, rows = _split(read_table(path), num_peers)
-    rows = _without_names(path, names, rows, num_peers)
+    names, rows = split_header(read_table(path), num_peers)
+    rows = without_names(path, names, rows, num_peers)
     for i, row in enumerate(rows):
         row.cells[i : i + 1] = ["0" if cell.lower() in NO_LATENCY else cell for cell in row.cells[i : i + 1]]
     found = iter(numbers([cell for row in rows for cell in row.cells]))
@@ -70,8 +70,8 @@ def warn_once(sentence: str) -> None:
     log.warning("%s", sentence)
 
 
-def _split(rows: list[TableRow], num_peers: int) -> tuple[list[TableRow], list[TableRow]]:
-    """Return the rows above the latencies, with titles and the names of the columns, and the rows with latencies."""
+def split_header(rows: list[TableRow], num_peers: int) -> tuple[list[TableRow], list[TableRow]]:
+    """Return the rows above a square matrix, with titles and the names of the columns, and the rows of the matrix."""
     start = next((i for i, row in enumerate(rows) if row.cells[0].startswith("#") or _any_number(row.cells)), len(rows))
     if len(rows) - start == num_peers + 1 and _are_ids(rows[start].cells[-num_peers:]):
         cells = rows[start].cells
@@ -79,7 +79,7 @@ def _split(rows: list[TableRow], num_peers: int) -> tuple[list[TableRow], list[T
     return rows[:start], rows[start:]
 
 
-def _without_names(path: Path, above: Sequence[TableRow], rows: Sequence[TableRow], num_peers: int) -> list[TableRow]:
+def without_names(path: Path, above: Sequence[TableRow], rows: Sequence[TableRow], num_peers: int) -> list[TableRow]:
     """Strip the row labels, and reorder the columns to match the rows, using the header rows `above`."""
     if rows and _any_number([row.cells[0] for row in rows]) and not _any_number([row.cells[-1] for row in rows]):
         # the names are in the last column

@@ -6,6 +6,7 @@ imports plug-ins, when it builds the parts of a local run.
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from collections.abc import Mapping
@@ -14,6 +15,8 @@ from typing import Final
 from grapevine.system.exit_codes import ConfigError, Fatal
 
 PLUG_IN_OPTIONS: Final = ("algorithm", "topology")
+#: These options hold a plug-in's own options, as texts NAME=VALUE. Their types are known only after the import.
+OPTION_TABLES: Final = ("algorithm_options", "topology_options")
 
 
 class PlugInFailed(Fatal):
@@ -35,6 +38,37 @@ def is_class_spec(value: object) -> bool:
 def names_class(option: str, value: object) -> bool:
     """Return whether the value of "task", "algorithm" or "topology" names a class. Only a topology can be a file instead."""
     return is_plug_in(value) if option == "topology" else is_class_spec(value)
+
+
+def option_texts(given: object) -> dict[str, str]:
+    """Return the text of each option in a table, a list of NAME=VALUE, or one text with semicolons. Raise ValueError."""
+    if isinstance(given, str):
+        given = [word for word in given.split(";") if word.strip()]
+    elif isinstance(given, Mapping):
+        given = [f"{k}={v if isinstance(v, str) else json.dumps(v, default=str)}" for k, v in given.items()]
+    texts = {}
+    for word in given if isinstance(given, list | tuple) else [given]:
+        name, equals, text = str(word).partition("=")
+        name = name.strip().replace("-", "_")
+        if not (equals and name.isidentifier()):
+            raise ValueError("write each option as NAME=VALUE")
+        texts[name] = text.strip()
+    return texts
+
+
+def overridden(*sources: Mapping[str, object]) -> dict[str, object]:
+    """Merge sources of options, of which later ones take precedence. A plug-in's options are overridden one by one."""
+    merged = {name: value for source in sources for name, value in source.items()}
+    for name in OPTION_TABLES:
+        if len(tables := [source[name] for source in sources if name in source]) > 1:
+            texts: dict[str, str] = {}
+            for table in tables:
+                try:
+                    merged[name] = texts = texts | option_texts(table)
+                except ValueError:
+                    merged[name] = table  # the validation reports it
+                    break
+    return merged
 
 
 def check_named_locally(remote: Mapping[str, object], local: Mapping[str, object]) -> None:

@@ -25,7 +25,7 @@ from grapevine.options.config import (
     validated,
 )
 from grapevine.options.methods import LocalStepsOptions
-from grapevine.options.plug_ins import is_plug_in
+from grapevine.options.plug_ins import OPTION_TABLES, is_plug_in, overridden
 from grapevine.options.request import (
     MIN_BATCH_NORM,
     MIXING_GRADIENTS,
@@ -35,9 +35,10 @@ from grapevine.options.request import (
     ClusterRequest,
 )
 from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file, without_removed
+from grapevine.options.topology_file import static_graph
 from grapevine.security.keyring import is_loopback
 from grapevine.system.exit_codes import ConfigError
-from grapevine_topology import VARYING, TopologyError, build, build_varying
+from grapevine_topology import VARYING, TopologyError, build_varying
 from grapevine_topology.suggestion import suggest
 
 #: The options of `Config` that a script has with every algorithm.
@@ -50,7 +51,7 @@ OF_ALL: Final = (
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
     *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step", "max_staleness"),
-    *("outer_lr", "outer_momentum", "head", "clipped_gossip", "quarantine"),
+    *("outer_lr", "outer_momentum", "head", "clipped_gossip", "quarantine", *OPTION_TABLES),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
@@ -193,7 +194,7 @@ def read_options(
     typed = {name: value for name, value in typed.items() if value is not None}
     values = from_file(file, (*ONLY_OF_SCRIPTS, *others)) if file else {}
     in_file = {name: value for name, value in values.items() if name not in (*typed, *others)}
-    given = without_removed({**in_file, **typed})
+    given = without_removed(overridden({name: values[name] for name in values if name not in others}, typed))
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
     for name in unchanged:
@@ -367,7 +368,7 @@ def _check_graph(config: Config) -> None:
         if config.topology in VARYING:
             build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
         else:
-            build(config.topology, config.peers, seed=config.seed, **graph)
+            static_graph(config, config.peers)
     except TopologyError as error:
         raise ConfigError(str(error)) from None
 

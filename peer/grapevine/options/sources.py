@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, flag, validated
+from grapevine.options.plug_ins import OPTION_TABLES, overridden
 from grapevine.security.secret import VARIABLE
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.text_file import parse_toml, read_text
@@ -56,8 +57,7 @@ def load(
         seen: Called with all options that the user set, before validation.
     """
     in_file = from_file(file) if file else {}
-    given: dict[str, object] = {**in_file, **_from_environment(environment)}
-    given.update(command_line)
+    given = overridden(in_file, _from_environment(environment), command_line)
     seen(given)
     given = without_removed(given)
     task = given.get("task", Config.model_fields["task"].default)
@@ -93,7 +93,9 @@ def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
     for name, value in values.items():
         if isinstance(value, dict) and name == "env":
             raise ConfigError(f'{path}: env must be a list, as in env = ["NAME=VALUE"]')
-        if isinstance(value, dict) and name not in Scenario.model_fields:
+        if f"{name.replace('-', '_').removesuffix('s')}s" in OPTION_TABLES and name not in OPTION_TABLES:
+            raise ConfigError(f"{path}: unknown option {name!r}; {suggest(name, OPTION_TABLES)}")
+        if isinstance(value, dict) and name not in (*Scenario.model_fields, *OPTION_TABLES):
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
         if name in OPTIONS or name in REMOVED_OPTIONS or name in further:
             continue

@@ -42,6 +42,7 @@ from grapevine.monitoring.report.observation import Observation, consensus_dista
 from grapevine.options.config import TIMING, Config
 from grapevine.options.scenario import Network
 from grapevine.protocols.gossip.algorithm import Optimizer, RoundBroken
+from grapevine.protocols.gossip.exchanges import PLACEHOLDERS
 from grapevine.protocols.gossip.gossip_round import payload_bytes
 from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.device import Device, NoGradients, TaskGradients
@@ -213,7 +214,7 @@ class Simulation:
         Args:
             num_members: The size of the sender's ring, if it does not contain all peers.
         """
-        if self._sized:
+        if self._sized or vector is PLACEHOLDERS.get(vector.dtype):
             return vector.numel() * vector.element_size()
         return self._full_bytes // self._num_shards(num_members or len(self.peers))
 

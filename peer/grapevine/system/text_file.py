@@ -114,11 +114,15 @@ def read_lines(path: Path) -> list[tuple[int, str]]:
 
 def read_table(path: Path) -> list[TableRow]:
     """Return the rows of a table, without empty rows and trailing empty columns. Raises OSError or NotText."""
-    lines = read_lines(path)
+    return parse_table(read_lines(path))
+
+
+def parse_table(lines: Sequence[tuple[int, str]]) -> list[TableRow]:
+    """Return the rows of a table, given the result of `read_lines`."""
     separator = None
     if lines and (first := re.fullmatch(r'"?sep=(.)\W*', lines[0][1])):  # written for Excel
         separator = first[1]
-        del lines[0]
+        lines = lines[1:]
     separator = separator or _separator([line for _, line in lines])
     rows = [TableRow(number, [cell.strip() for cell in _cells(line, separator)]) for number, line in lines]
     rows = [row for row in rows if any(row.cells)]

@@ -31,7 +31,7 @@ from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import recall
 from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import MAX_PEERS, SCRIPT, Config, flag, is_alike, options_of_run, validated
-from grapevine.options.plug_ins import check_named_locally
+from grapevine.options.plug_ins import OPTION_TABLES, check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_for, keyrings_for
@@ -519,10 +519,13 @@ def take_slot(
 
 
 def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
-    """Raise Fatal if a script has another value for an option that must be equal on all peers."""
+    """Raise Fatal if a script has another value for an option that must be equal on all peers.
+
+    The handshake compares the options of plug-ins, because that needs their types and defaults."""
     theirs = run.model_dump(mode="json")
     for name in sorted(
-        own.keys() & theirs.keys() - {"task"}, key=lambda name: (name != "algorithm", name != "partition", name)
+        own.keys() & theirs.keys() - {"task", *OPTION_TABLES},
+        key=lambda name: (name != "algorithm", name != "partition", name),
     ):
         if is_alike(name) and own[name] != theirs[name]:
             what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all peers with the same options"

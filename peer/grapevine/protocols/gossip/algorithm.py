@@ -160,10 +160,10 @@ class ScheduleOptions:
     """The input of `Algorithm.make_schedule`.
 
     Attributes:
-        topology: The graph. For a time-varying topology, it has the edges of all rounds.
+        topology: The graph, without directions. For a time-varying topology, it has the edges of all rounds.
         seed: The value of ``--seed``.
         own: The options that are specific to this algorithm.
-        varying: The schedule of a time-varying topology, or None.
+        varying: The schedule of a time-varying or directed topology, or None.
     """
 
     topology: Topology
@@ -254,6 +254,9 @@ class Algorithm(ABC):
     #: Whether the algorithm converges on a topology whose edges change from round to round.
     supports_varying_topology: ClassVar[bool] = False
 
+    #: Whether the algorithm converges on a directed graph, whose mixing matrix is only column-stochastic. See `Exchange.push`.
+    supports_directed_topology: ClassVar[bool] = False
+
     #: Whether a built-in topology may change when peers are lost or join. State for each neighbour then needs `retain_neighbors`.
     supports_healing: ClassVar[bool] = False
 
@@ -300,7 +303,7 @@ class Algorithm(ABC):
             options: The topology and the seed of the run.
 
         Returns:
-            The schedule. The default uses the symmetric, doubly stochastic mixing matrices of the topology.
+            The schedule. The default uses the mixing matrices of the topology.
 
         Raises:
             TopologyError: If the algorithm does not support the topology.
@@ -430,6 +433,14 @@ def apply_own(algorithm: Algorithm, done: Accumulated) -> None:
         state.optimizer.step(done.grad_sum, state.samples_clock, algorithm.contribution_scale(done))
 
 
+def check_symmetric(plan: RoundPlan) -> None:
+    """Raise ValueError for the plan of a directed graph, whose row of the mixing matrix need not sum to 1."""
+    if plan.out_weights is not None:
+        raise ValueError(
+            "the mixing helpers need an undirected graph; use Exchange.push, plan.in_neighbors and plan.out_neighbors"
+        )
+
+
 def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[float, dict[int, float]]:
     """Return the mixing weights for the exchanges that succeeded.
 
@@ -442,6 +453,7 @@ def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[flo
     Returns:
         The self-weight, and the weight of each sender.
     """
+    check_symmetric(plan)
     kept = {j: w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j in received}
     if len(kept) == len(plan.neighbors):
         return plan.self_weight, kept

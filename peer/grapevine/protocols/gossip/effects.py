@@ -25,6 +25,8 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
+from grapevine_topology import RoundPlan
+
 
 @dataclass(frozen=True, slots=True)
 class Accumulate:
@@ -107,7 +109,7 @@ class Exchange(NamedTuple):
         phase: The number of this exchange within the round, counted from 0.
         send: The flat vector for each peer. It must not change until the exchange ends.
         receive: The number of elements that each peer sends.
-        atomic: Whether an exchange counts only if both peers received the other's vector.
+        atomic: Whether an exchange counts on both ends or on neither.
         dtype: The type of all vectors: float32, or uint8 if they are encoded.
         buffers: Receive buffers, by peer. A failed exchange leaves partial data in them, so atomic exchanges have none.
     """
@@ -134,6 +136,23 @@ class Exchange(NamedTuple):
         return cls(
             phase, dict.fromkeys(neighbors, vector), dict.fromkeys(neighbors, vector.numel()), True, vector.dtype
         )
+
+    @classmethod
+    def push(cls, plan: RoundPlan, vector: Tensor, phase: int = 0) -> Exchange:
+        """Build a directed exchange: send a vector to the out-neighbours, and receive one of the same size from each in-neighbour.
+
+        Receivers confirm the delivery, so `Inbox.lost` also names the out-neighbours that did not get the vector.
+
+        Args:
+            plan: The plan of this round. On an undirected graph, the result is that of `swap`.
+            vector: The flat vector to send. It must not change until the exchange ends.
+            phase: The number of this exchange within the round, counted from 0.
+
+        Returns:
+            An atomic exchange, to yield or to pass to `accumulate_during`.
+        """
+        sizes = dict.fromkeys(plan.in_neighbors, vector.numel())
+        return cls(phase, dict.fromkeys(plan.out_neighbors, vector), sizes, True, vector.dtype)
 
 
 class Mix(NamedTuple):

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
+import torch
 from torch import Tensor
 
 from grapevine.protocols.gossip.algorithm import Algorithm
 from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.protocols.gossip.effects import Exchange, Gather, Inbox, Reply
 from grapevine_topology import RoundPlan
+
+#: An atomic exchange needs a vector from each end. On a directed edge, the receiver sends this one, which no algorithm sees.
+PLACEHOLDERS: Final = {dtype: torch.zeros(1, dtype=dtype, device="cpu") for dtype in (torch.float32, torch.uint8)}
 
 
 class PeerExchange(Protocol):
@@ -108,6 +112,7 @@ class Exchanger:
         self._carrier = carrier
         self._arrived: dict[int, Request] = {}  # requests that wait for a reply, in the order of arrival
         self._lost: dict[int, str] = {}  # failed exchanges that were in no answer yet
+        self._outgoing: list[PeerExchange] = []  # the exchanges that receive only a placeholder
 
     def update(self, exchange: PeerExchange, now: float) -> bool:
         """Handle an exchange whose vector has arrived, or that has ended. Return whether it is a request without a reply."""
@@ -141,10 +146,19 @@ class Exchanger:
         assert not (effect.atomic and effect.buffers)
         coordination = self._coordination
         peers: Iterable[int] = {**effect.send, **effect.receive}
+        senders = effect.receive
+        if effect.atomic and effect.send.keys() != senders.keys():
+            effect = effect._replace(
+                send={j: effect.send.get(j, PLACEHOLDERS[effect.dtype]) for j in peers},
+                receive={j: senders.get(j, 1) for j in peers},
+            )
         if not coordination.is_undisturbed:
             peers = [peer for peer in peers if self._takes_part(peer, coordination.round)]
-        weights = dict(zip(plan.neighbors, plan.weights, strict=False)) if effect.atomic else {}
+        is_symmetric = effect.atomic and plan.out_weights is None
+        weights = dict(zip(plan.neighbors, plan.weights, strict=False)) if is_symmetric else {}
         exchanges = self._carrier.open_exchanges(coordination.round, effect, {j: weights.get(j, 0.0) for j in peers})
+        if senders is not effect.receive:
+            self._outgoing = [exchange for exchange in exchanges if exchange.peer not in senders]
         for exchange in exchanges:
             if exchange.peer in coordination.new_links:
                 self._use_new_link(exchange.peer)
@@ -177,7 +191,8 @@ class Exchanger:
             elif same_weights and all(exchange.weights) and not math.isclose(*exchange.weights, rel_tol=1e-6):
                 self._drop(exchange.peer, "stale")
             elif exchange.vector is not None:
-                vectors[exchange.peer] = exchange.vector
+                if exchange not in self._outgoing:
+                    vectors[exchange.peer] = exchange.vector
                 self.completed.setdefault(exchange.peer, 0)
         return Inbox(vectors, self.take_losses())
 

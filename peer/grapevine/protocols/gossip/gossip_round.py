@@ -24,6 +24,7 @@ from grapevine.protocols.gossip.algorithm import (
     RoundGenerator,
     Update,
     apply_own,
+    check_symmetric,
     mix_,
     mixing_weights,
 )
@@ -180,6 +181,7 @@ class GossipAlgorithm(Algorithm):
 
 def model_exchange(algorithm: GossipAlgorithm, plan: RoundPlan) -> Exchange | Mix | None:
     """Return the effect that swaps models in this round, or None if there is nothing to do. Pass its answer to `mix_models`."""
+    check_symmetric(plan)
     mixing, last = algorithm.mixing, algorithm._last_mix
     if last is None:
         return mixing.exchange(plan) if plan.neighbors else None

@@ -1,0 +1,81 @@
+"""Convert the texts of --algorithm-option and --topology-option to the types that an imported plug-in declares."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
+
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
+
+from grapevine.options.config import message_of
+from grapevine.options.plug_ins import option_texts
+from grapevine.system.exit_codes import ConfigError
+from grapevine_topology.declared_option import DeclaredOption
+from grapevine_topology.suggestion import suggest
+
+T = TypeVar("T")
+
+
+def declarations(plug_in: type, kind: type[T]) -> dict[str, T]:
+    """Return the class attributes of this kind by name, including inherited ones."""
+    members = {name: member for base in reversed(plug_in.__mro__) for name, member in vars(base).items()}
+    return {name: member for name, member in members.items() if isinstance(member, kind)}
+
+
+def option_values(flag: str, spec: str, plug_in: type, given: Sequence[str]) -> dict[str, object]:
+    """Return the values of all options of a plug-in, including defaults. Raise ConfigError, whose message names `flag` and `spec`."""
+    declared, texts = declarations(plug_in, DeclaredOption), option_texts(given)
+    for name in sorted(texts.keys() - declared.keys()):
+        hint = suggest(name, declared) if declared else f"declare it in the class, as in {name} = option(DEFAULT)"
+        raise ConfigError(f"{flag}: {spec} has no option {name!r}; {hint}")
+    values = {}
+    for name, option in declared.items():
+        described = f"{name} ({option.help})" if option.help else name
+        if name not in texts and option.default is ...:
+            raise ConfigError(f"{flag}: {spec} needs {described}; add {flag} {name}=VALUE")
+        bounded: Any = Annotated[_type_of(plug_in, name, option), Field(**option.bounds)]
+        adapter = TypeAdapter(bounded, config=ConfigDict(allow_inf_nan=False))
+        try:
+            values[name] = _parse(adapter, texts[name]) if name in texts else adapter.validate_python(option.default)
+        except ValidationError as error:
+            problem = message_of(error.errors()[0]).replace("a valid list", "a list").replace("a list", "a JSON list")
+            value = f"value {texts[name]!r}" if name in texts else f"default {option.default!r}"
+            raise ConfigError(
+                f"{flag}: invalid {value} for {described} of {spec}: {problem[0].lower()}{problem[1:]}"
+            ) from None
+    return values
+
+
+def canonical(values: Mapping[str, object]) -> str:
+    """Return a text that is equal on all hosts if the values are equal."""
+
+    def plain(value: object) -> object:
+        return sorted(map(str, value)) if isinstance(value, set | frozenset) else str(value)
+
+    return " ".join(f"{name}={json.dumps(values[name], sort_keys=True, default=plain)}" for name in sorted(values))
+
+
+def _parse(adapter: TypeAdapter[Any], text: str) -> object:
+    """Read a text as JSON if that gives the right type, and otherwise as a plain word."""
+    with suppress(ValidationError):
+        return adapter.validate_json(text, strict=True)
+    return adapter.validate_json(text) if _is_collection(adapter, text) else adapter.validate_python(text)
+
+
+def _is_collection(adapter: TypeAdapter[Any], text: str) -> bool:
+    return text.startswith(("[", "{")) and adapter.core_schema["type"] in ("list", "tuple", "set", "frozenset", "dict")
+
+
+def _type_of(plug_in: type, name: str, option: DeclaredOption) -> Any:
+    for base in plug_in.__mro__:
+        if name in (annotations := inspect.get_annotations(base)):
+            # Resolve only this annotation, because others may use names that exist only for type checkers.
+            only = type(name, (), {"__annotations__": {name: annotations[name]}, "__module__": base.__module__})
+            hint = get_type_hints(only, include_extras=True)[name]
+            return get_args(hint)[0] if get_origin(hint) is ClassVar else hint
+    if option.default is None or option.default is ...:
+        raise TypeError(f"{name} needs a type annotation, as in {name}: float | None = option(None)")
+    return type(option.default)
