@@ -27,6 +27,7 @@ peer/grapevine/monitoring/report/figures.py. Change the descriptions there. -->
 
 Each peer exports these metrics for Prometheus at `/metrics` on its `--metrics-port`. All of them have the labels `run` (`--run`) and
 `peer` (number of the peer). The label `neighbor` is the id of a neighbour.
+A plug-in can add [metrics of its own](../guides/plug-ins.md#metrics).
 
 A scrape takes about 6 ms with 8 neighbours, and 24 ms with 64. In this time the peer does not answer others (`python bench/scrape.py`,
 2026-12-17).

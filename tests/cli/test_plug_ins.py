@@ -66,7 +66,13 @@ def forget_module() -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [BOTH, (*BOTH, "--wire-dtype", "int8", "--local-steps", "2"), ("--topology", "mine:EvenOdd")]
+    "words",
+    [
+        BOTH,
+        (*BOTH, "--wire-dtype", "int8", "--local-steps", "2"),
+        ("--topology", "mine:EvenOdd"),
+        ("--algorithm", "mine:Measured"),
+    ],
 )
 def test_the_classes_of_the_guide_train(grapevine: Grapevine, words: tuple[str, ...]) -> None:
     done = grapevine(*SIMULATE, *words)
@@ -260,6 +266,28 @@ async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> N
         ("--algorithm mine:Periodic --local-steps 2", "Periodic.plain_sgd = True", "gradient of every step"),
         ("--algorithm matcha --topology mine:EvenOdd", "", "matcha needs a fixed graph"),
         ("--algorithm shared-batch --topology mine:Path", "", "--topology: shared-batch"),
+        ("--topology mine:OneWayRing", "", "is directed, but dpsgd needs symmetric mixing"),
+        ("--algorithm mine:Periodic --topology mine:OneWayRing", "", "supports_directed_topology = True"),
+        (
+            "--algorithm mine:Periodic --topology mine:OneWayRing",
+            "Periodic.supports_directed_topology = True",
+            "helpers need an undirected",
+        ),
+        ("--topology mine:Path", "Path.directed = True", "add a path from peer 1 to peer 0"),
+        ("--algorithm mine:Periodic --algorithm-option perod=2", "", "no option 'perod'.*period"),
+        (
+            "--algorithm mine:Periodic --algorithm-option period=0",
+            "",
+            "'0' for period .rounds.*greater than or equal to 1",
+        ),
+        (
+            "--algorithm mine:Periodic --algorithm-option period",
+            "",
+            "--algorithm-option: write each option as NAME=VALUE",
+        ),
+        ("--algorithm dpsgd --algorithm-option period=2", "", "dpsgd is built in"),
+        ("--topology ring --topology-option size=2", "", "ring is built in"),
+        ("--topology mine:Path --topology-option size=2", "", "mine:Path has no option 'size'"),
         ("--topology mine:Periodic", "", "subclass of grapevine.topology.Topology"),
         ("--topology mine:Topology", "", "must implement the classmethod make_edges"),
         ("--topology mine:Path", "Path.make_edges = classmethod(lambda *_: 1 / 0)", "for 4 peers: ZeroDivisionError"),
@@ -267,6 +295,14 @@ async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> N
         *(
             ("--algorithm mine:Bad", f"class Bad(Periodic):\n    {body}", message)
             for body, message in [
+                ("rate: float = option()", "add --algorithm-option rate=VALUE"),
+                ("rate = option(None)", "needs a type annotation"),
+                ("rate = option(0, gt=0)", "invalid default 0"),
+                ("mixing = option(0.5)", "hides the option"),
+                ("plain_sgd = option(False)", "the base class uses this name"),
+                ("sent_total = GaugeMetric('')", "Prometheus reserves"),
+                ("m = GaugeMetric('')\n    def round(self, plan): self.m = 1", "call its set"),
+                ("m = CounterMetric('')\n    def round(self, plan): self.m.inc(-1)", "can't increase by -1"),
                 ("has_rounds = False", "only built-in algorithms"),
                 ("wire_dtypes = 'fp32'", "use a tuple"),
                 ("saved_attributes = ('m',)", "must set 'm'"),
@@ -296,7 +332,8 @@ def test_a_script_cannot_use_a_plug_in_that_needs_gradients(module: Path) -> Non
 def test_checking_the_options_of_a_script_does_not_import_torch() -> None:
     code = (
         "import sys; from grapevine.options.scripts import read_options;"
-        "read_options({'algorithm': 'mine:Periodic', 'topology': 'mine:Path'}).request(['127.0.0.1:0'], total=2);"
+        "read_options({'algorithm': 'mine:Periodic', 'topology': 'mine:Path', 'algorithm_options': {'period': 2}})"
+        ".request(['127.0.0.1:0'], total=2);"
         "assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
@@ -374,7 +411,8 @@ LOOP = """
 import sys, torch, grapevine
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-with grapevine.join(model, optimizer, sys.argv[1], peers=2, algorithm="mine:Loud", topology="mine:Path", closing="barrier"):
+options = {"closing": "barrier", "algorithm_options": {"period": 3}}
+with grapevine.join(model, optimizer, sys.argv[1], peers=2, algorithm="mine:Loud", topology="mine:Path", **options):
     for x in torch.utils.data.DataLoader(torch.ones(40, 2), 2):
         optimizer.zero_grad()
         model(x).square().mean().backward()
@@ -383,7 +421,7 @@ with grapevine.join(model, optimizer, sys.argv[1], peers=2, algorithm="mine:Loud
 LOUD = """
 class Loud(Periodic):
     def round(self, plan):
-        print("weights", plan.weights, flush=True)
+        print("weights", plan.weights, "period", self.period, flush=True)
         return super().round(plan)
 """
 
@@ -395,4 +433,4 @@ def test_a_loop_joins_with_a_plug_in_that_prints(machine: Start, module: Path) -
     Path("loop.py").write_text(LOOP)
     address = free_address()
     for loop in [machine("loop.py", address) for _ in range(2)]:
-        assert "weights (0.4,)" in loop.finish()
+        assert "weights (0.4,) period 3" in loop.finish()

@@ -117,7 +117,7 @@ def _is_built_in(kind: type) -> bool:
 
 
 def _may_keep_state(name: str, member: object) -> bool:
-    """Return False only for a class member that is a constant, option or metric, or a method that assigns to no attribute, item or global."""
+    """Return False only for a constant, option or metric, or a method that assigns to no attribute, item or global."""
     if name.startswith(("__", "_abc_")):
         return name == "__init__"
     if (code := getattr(getattr(member, "__func__", member), "__code__", None)) is not None:

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from grapevine.assembly.algorithm_class import algorithm_class
+from grapevine.assembly.algorithm_class import algorithm_class, option_names
 from grapevine.assembly.parts import (
     check_edge_weights,
     check_method,
@@ -33,6 +33,7 @@ from grapevine.compare.fingerprints import check_unchanged, make_fingerprints
 from grapevine.compare.theory import theory
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
+from grapevine.options.plug_ins import is_class_spec
 from grapevine.options.scenario import files_of
 from grapevine.options.sources import ENV_ALIASES, ENV_PREFIX
 from grapevine.protocols.gossip.algorithms import traits_of
@@ -51,13 +52,18 @@ _IRRELEVANT = {*_SET_HERE, "tracing"}
 def config_of(cell: Cell, base: Config) -> Config:
     """Return the config of one run: the user's options (`base`), without those that have no effect in it. Raise ConfigError."""
     values = _values(cell, base)
+    if base.algorithm_options and is_class_spec(cell.algorithm):
+        names = option_names(cell.algorithm)
+        values["algorithm_options"] = [each for each in base.algorithm_options if each.partition("=")[0] in names]
     misplaced = validated(values).misplaced()
     return validated({name: value for name, value in values.items() if name not in misplaced})
 
 
 def default_algorithms(base: Config) -> list[str]:
     """Return the algorithms to compare if the user names none. ring-all-reduce is left out if it can't run on the user's topology."""
-    graph = base.model_dump(include={"peers", "seed", "topology", *base.options_of("topology")}, exclude_unset=True)
+    graph = base.model_dump(
+        include={"peers", "seed", "topology", "topology_options", *base.options_of("topology")}, exclude_unset=True
+    )
     try:
         make_schedule(validated({**graph, "algorithm": "ring-all-reduce"}), ignore_weights=True)
     except (ConfigError, TopologyError):
@@ -68,6 +74,8 @@ def default_algorithms(base: Config) -> list[str]:
 def check_cells(cells: Sequence[Cell], base: Config) -> None:
     """Raise ConfigError if a run of the comparison has invalid options, or if an option has no effect in any run."""
     configs = [config_of(cell, base) for cell in cells]
+    for unused in sorted(set(base.algorithm_options).difference(*(config.algorithm_options for config in configs))):
+        raise ConfigError(f"--algorithm-option: none of the --algorithms has the option {unused.partition('=')[0]!r}")
     try:
         for config in configs:
             check_method(config)
@@ -93,7 +101,7 @@ def _without_unused_weights(config: Config, folder: Path) -> Config:
     path = folder / UNWEIGHTED / f"graph-{topology.digest()}.json"
     path.parent.mkdir(exist_ok=True)
     path.write_text(json.dumps(topology.matchings or topology.edges))
-    return config.model_copy(update={"topology": str(path)})
+    return config.model_copy(update={"topology": str(path), "topology_options": ()})
 
 
 def _values(cell: Cell, base: Config) -> dict[str, Any]:
