@@ -162,8 +162,10 @@ $(VENV)/test-ready: pyproject.toml constraints.txt | $(VENV)/made
 	$(PIP) -c constraints.txt -e '.[dev]'
 	touch $(VENV)/run-ready $@
 
+# torchvision gets its own folder. PyPI's build fails to import with a CPU build of torch, which would break transformers.
 $(VENV)/scripts-ready: $(VENV)/test-ready
 	$(PIP) -c constraints.txt -e '.[dev,scripts]'
+	$(PIP) -c constraints.txt --no-deps --upgrade --target $(VENV)/vision torchvision
 	touch $@
 
 $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made

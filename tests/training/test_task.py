@@ -27,7 +27,7 @@ def test_valid_tasks_can_be_loaded(spec: str) -> None:
     ("spec", "expected"),
     [
         ("digit", "did you mean 'digits'"),
-        ("mnist", "valid: digits, digits-cnn"),
+        ("mnist", "valid: cifar10, cifar100, digits, digits-cnn, fashion-mnist"),
         ("examples:", "is incomplete"),
         ("no_such_module:Task", "no module 'no_such_module'"),
         ("tests.training.no_such:Task", "no module 'tests.training.no_such'"),

@@ -130,6 +130,10 @@ def compare(
     seeds: Annotated[
         int, typer.Option("--seeds", min=1, help="Number of runs of each combination, with seeds from --seed on")
     ] = 3,
+    tune_lr: Annotated[
+        bool, switch("--tune-lr", "Tune the learning rate of each method: double or halve --lr while that is better")
+    ] = False,
+    alone: Annotated[bool, switch("--alone", "Add a single-machine baseline at the speed of the fastest peer")] = False,
     simulated: Annotated[
         bool, switch("--simulate", "Simulate the runs in virtual time instead of real processes")
     ] = False,
@@ -152,6 +156,8 @@ def compare(
         algorithms=None if algorithms is None else _names(algorithms),
         closings=_names(closings),
         seeds=seeds,
+        tune_lr=tune_lr,
+        alone=alone,
         simulated=simulated,
         resume=resume,
         out=out,

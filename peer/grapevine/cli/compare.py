@@ -15,15 +15,24 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from grapevine.compare.cells import Cell, CellResult, matrix, short_name
+from grapevine.compare.cells import ALONE, Cell, CellResult, matrix, short_name
 from grapevine.compare.report_page import write_comparison
 from grapevine.compare.run import check_cells, config_of, default_algorithms, open_folder, run_cells
-from grapevine.compare.tables import failures, remarks, results_table, summarise, time_table
+from grapevine.compare.tables import (
+    failures,
+    remarks,
+    results_table,
+    seconds_text,
+    summarise,
+    terminal_table,
+    time_table,
+)
+from grapevine.compare.tuning import at_best_rates, rate_lines, run_and_tune, unfinished_searches
 from grapevine.compare.watch import CellWatch
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.live import headline
 from grapevine.monitoring.terminal.table import Screen
-from grapevine.options.config import Config, choices
+from grapevine.options.config import TIMING, Config, choices
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.suggestion import suggest
@@ -37,6 +46,8 @@ def run_comparison(
     algorithms: Sequence[str] | None,
     closings: Sequence[str],
     seeds: int,
+    tune_lr: bool,
+    alone: bool,
     simulated: bool,
     resume: bool,
     out: Path,
@@ -58,19 +69,28 @@ def run_comparison(
             raise ConfigError(
                 f"--algorithms: {first} and {second} would have the same label in the report; rename one class"
             )
-    if all(limit is None for limit in (config.target_loss, config.max_rounds, config.max_samples, config.max_seconds)):
+    is_unlimited = all(limit is None for limit in (config.max_rounds, config.max_samples, config.max_seconds))
+    if (tune_lr or alone) and config.task == TIMING:
+        raise ConfigError(f"--task {TIMING} has no loss, which --tune-lr and --alone need; choose another task")
+    if tune_lr and is_unlimited:
+        raise ConfigError("--tune-lr: a bad learning rate may never reach a target; set --max-samples or --max-seconds")
+    if is_unlimited and config.target_loss is None:
         raise ConfigError("the runs of a comparison need a limit: set --target-loss, --max-rounds or --max-seconds")
-    cells = matrix(scenarios, algorithms, closings, seeds)
+    cells = matrix(scenarios, [*algorithms, *[ALONE] * alone], closings, seeds, config.lr if tune_lr else None)
     check_cells(cells, config)
     open_folder(out, config, simulated=simulated, resume=resume, scenarios=scenarios, cells=cells)
-    results = _run(cells, config, reporter, out, simulated=simulated)
+    trials = _run(cells, config, reporter, out, simulated=simulated)
     if not reporter.as_json:
+        results = at_best_rates(trials)
+        if tune_lr:
+            reporter.console.print("\nlearning rates", style="bold")
+            reporter.console.print(terminal_table(summarise(results), rate_lines(trials)), "")
         reporter.console.print(results_table(results))
-        for sentence in [*failures(results), *remarks(results, summarise(results))]:
+        for sentence in [*failures(results), *remarks(results, summarise(results)), *unfinished_searches(trials)]:
             reporter.console.print(sentence, style="yellow")
         reporter.console.print("\nwhere the time goes", style="bold")
         reporter.console.print(time_table(results))
-    write_comparison(out, results)
+    write_comparison(out, trials)
     reporter.emit(
         f"report: {out / 'report.html'}; the folder also has the plots, and the results as CSV and JSON",
         "report",
@@ -101,30 +121,35 @@ def interruptible() -> Iterator[None]:
 
 
 def _run(cells: Sequence[Cell], config: Config, reporter: Reporter, out: Path, *, simulated: bool) -> list[CellResult]:
-    progress = _Progress(cells, config, reporter, simulated=simulated)
+    progress = _Progress(config, reporter, simulated=simulated)
+
+    def run(batch: Sequence[Cell]) -> list[CellResult]:
+        progress.plan(len(batch))
+        return run_cells(
+            batch, config, out, simulated=simulated, on_result=progress.add_result, on_log=progress.add_log_line
+        )
+
     try:
         with interruptible(), progress:
-            return run_cells(
-                cells, config, out, simulated=simulated, on_result=progress.add_result, on_log=progress.add_log_line
-            )
+            return run_and_tune(cells, run)
     except KeyboardInterrupt:
-        kept = f"interrupted: {progress.finished} of {len(cells)} runs are kept in {out}; continue with --resume"
-        reporter.emit(kept, "interrupted", finished=progress.finished, cells=len(cells), path=str(out))
+        kept = f"interrupted: {progress.finished} of {progress.planned} runs are kept in {out}; continue with --resume"
+        reporter.emit(kept, "interrupted", finished=progress.finished, cells=progress.planned, path=str(out))
         raise
 
 
 class _Progress:
     """Prints a line for each finished run of a comparison. In a terminal, it also shows a progress bar and the peers of the current run."""
 
-    def __init__(self, cells: Sequence[Cell], config: Config, reporter: Reporter, *, simulated: bool) -> None:
-        self.finished = 0
+    def __init__(self, config: Config, reporter: Reporter, *, simulated: bool) -> None:
+        self.finished = self.planned = 0
         self._config = config
         self._reporter = reporter
         self._cell: Cell | None = None
         self._watch = CellWatch()
         columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
         self._bar = Progress(*columns, console=reporter.console)
-        self._task = self._bar.add_task("virtual time" if simulated else "real processes", total=len(cells))
+        self._task = self._bar.add_task("virtual time" if simulated else "real processes", total=None)
         self._shown = ExitStack()
         self._terminal = reporter.console.is_interactive and not reporter.as_json
         self._real = not simulated
@@ -142,6 +167,11 @@ class _Progress:
     def __exit__(self, *exc: object) -> None:
         self._shown.close()
 
+    def plan(self, count: int) -> None:
+        """Add `count` runs to the total."""
+        self.planned += count
+        self._bar.update(self._task, total=self.planned)
+
     def add_log_line(self, cell: Cell, entry: Mapping[str, Any]) -> None:
         """Update the live view with a log entry of the run `cell`."""
         if cell != self._cell:
@@ -156,8 +186,9 @@ class _Progress:
         self._watch.reset()
         cell, seconds, error = result.cell, result.report["seconds_to_target"], result.report["error"]
         without_time = "done" if self._config.target_loss is None else "target not reached"
-        reached = error or (without_time if seconds is None else f"{seconds:.1f} s")
-        line = f"{cell.scenario:14s} {cell.label:26s} seed {cell.seed}  {reached}"
+        reached = error or (without_time if seconds is None else seconds_text(seconds))
+        rate = "" if cell.lr is None else f"lr {cell.lr:<7g} "
+        line = f"{cell.scenario:14s} {cell.label:26s} seed {cell.seed}  {rate}{reached}"
         self._reporter.emit(line, "cell", **asdict(cell), seconds_to_target=seconds, error=error)
 
     def _render(self) -> RenderableType:

@@ -14,6 +14,8 @@ from grapevine.system.output import write_whole
 
 #: The subfolder of a comparison with the graphs for algorithms that can't use edge weights.
 UNWEIGHTED = "without-edge-weights"
+#: The name that the single-machine baseline has in place of an algorithm.
+ALONE = "one-machine"
 
 
 def short_name(algorithm: str) -> str:
@@ -22,17 +24,18 @@ def short_name(algorithm: str) -> str:
 
 
 def method_label(algorithm: str, closing: str) -> str:
-    return f"{short_name(algorithm)} {closing}"
+    return "one machine" if algorithm == ALONE else f"{short_name(algorithm)} {closing}"
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Cell:
-    """Identifies one run of a comparison."""
+    """Identifies one run of a comparison. `lr` is None unless the comparison tunes the learning rate."""
 
     scenario: str
     algorithm: str
     closing: str
     seed: int
+    lr: float | None = None
 
     @property
     def key(self) -> str:
@@ -40,7 +43,8 @@ class Cell:
         path = Path(self.scenario)
         digest = hashlib.sha256(self.scenario.encode()).hexdigest()[:8]
         name = path.stem if path.name == self.scenario and not path.suffix else f"{path.stem}-{digest}"
-        return f"{name}-{self.algorithm.replace(':', '.')}-{self.closing}-{self.seed}"
+        rate = "" if self.lr is None else f"-lr{self.lr:g}"
+        return f"{name}-{self.algorithm.replace(':', '.')}-{self.closing}-{self.seed}{rate}"
 
     @property
     def label(self) -> str:
@@ -63,15 +67,17 @@ class CellResult:
     theory: Mapping[str, Any]
 
 
-def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequence[str], seeds: int) -> list[Cell]:
+def matrix(
+    scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequence[str], seeds: int, lr: float | None = None
+) -> list[Cell]:
     """Return all runs in their order. All methods of a scenario and seed run one after the other, so a host that becomes slower affects
     them equally. Algorithms without common rounds have no closing policy."""
     return [
-        Cell(scenario, algorithm, closing, seed)
+        Cell(scenario, algorithm, closing, seed, lr)
         for scenario in scenarios
         for seed in range(seeds)
         for algorithm in algorithms
-        for closing in (closings if traits_of(algorithm).has_rounds else ("none",))
+        for closing in (closings if algorithm != ALONE and traits_of(algorithm).has_rounds else ("none",))
     ]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.parts import make_topology
-from grapevine.compare.cells import Cell, load
+from grapevine.compare.cells import ALONE, Cell, load
 from grapevine.options.config import Config
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.system.exit_codes import ConfigError
@@ -24,6 +24,9 @@ def make_fingerprints(configs: Mapping[Cell, Config], task: str) -> Fingerprints
     common = {"task": _hash_source(type(load_task(task, check=False)))} if is_class_spec(task) else {}
     fingerprints: Fingerprints = {}
     for cell, config in configs.items():
+        if cell.algorithm == ALONE:
+            fingerprints[cell.key] = common
+            continue
         # Hash the graph instead of its source, so that editing an algorithm in the same module keeps the baselines valid.
         graph, schedule = make_topology(config)
         fingerprints[cell.key] = {**common, "topology": (schedule or graph).digest()}

@@ -18,7 +18,7 @@ from matplotlib.patches import Rectangle
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from grapevine.compare import drawing
-from grapevine.compare.cells import CellResult, short_name
+from grapevine.compare.cells import ALONE, CellResult, short_name
 from grapevine.compare.drawing import (
     DASHES,
     FONT_SIZE,
@@ -33,7 +33,7 @@ from grapevine.compare.drawing import (
     WIDTH_POINTS,
     Method,
 )
-from grapevine.compare.tables import format_number, grouped, median_run, seconds_text, seconds_to_target
+from grapevine.compare.tables import format_number, grouped, median_run, median_seconds, seconds_text, seconds_to_target
 from grapevine.monitoring.terminal.table import format_bytes
 
 # Sizes are in points. ROW: the height of a label. LEFT, RIGHT: the margins of a figure. GUTTER: the width of the column with the names of
@@ -126,11 +126,23 @@ def _slugs(names: Sequence[str]) -> dict[str, str]:
 # curve.
 
 
+def _until_target(result: CellResult) -> list[Mapping[str, Any]]:
+    """Return a run's evaluations up to its time to the target. If that time is between two evaluations, the last point is interpolated."""
+    curve, end = result.report.get("curve") or [], seconds_to_target(result)
+    kept = [seen for seen in curve if seen["seconds"] <= end]
+    if not kept or len(kept) == len(curve):
+        return kept
+    before, after = kept[-1], curve[len(kept)]
+    passed = (end - before["seconds"]) / (after["seconds"] - before["seconds"])
+    known = [name for name in before if all(isinstance(seen.get(name), int | float) for seen in (before, after))]
+    return [*kept, {name: before[name] + passed * (after[name] - before[name]) for name in known}]
+
+
 def _points(result: CellResult, x: str, y: str) -> list[tuple[float, float]]:
     """Return the points of a run's curve, at most about MAX_POINTS. Points with NaN or infinite values are left out."""
     points = [
         (float(seen[x]), float(seen[y]))
-        for seen in result.report.get("curve") or ()
+        for seen in _until_target(result)
         if seen.get(x) is not None and seen.get(y) is not None and math.isfinite(seen[x]) and math.isfinite(seen[y])
     ]
     step = math.ceil(len(points) / MAX_POINTS) or 1
@@ -181,9 +193,9 @@ def _label(method: Method, x: str, y: str, end: tuple[float, float]) -> str:
     """Return the label of a method's curve: the name of the method, and when it reached the target or with which value it ended."""
     if y != "loss":
         return f"{method.label}, ends at {end[1]:.3g}"
-    if not math.isfinite(seconds_to_target(method.typical)):
+    if not math.isfinite(seconds := median_seconds(method.runs)):
         return f"{method.label}, {end[1]:.3g} at the end"
-    return f"{method.label}, {seconds_text(end[0]) if x == 'seconds' else f'{end[0]:,.0f}'}"
+    return f"{method.label}, {seconds_text(seconds) if x == 'seconds' else f'{end[0]:,.0f}'}"
 
 
 def _loss_axis(axes: Axes, target: float | None) -> None:
@@ -286,6 +298,7 @@ def _time_row(axes: Axes, y: float, method: Method) -> None:
 
 def bytes_per_peer(scenario: str, methods: Sequence[Method]) -> Figure | None:
     """Draw how many bytes each peer sent (a filled mark) and received (an empty mark), in the typical run of each method."""
+    methods = [method for method in methods if method.algorithm != ALONE]
     peers = [method.peers for method in methods]
     most = max((row[n] for rows in peers for row in rows for n in ("bytes_sent", "bytes_received")), default=0)
     if not most:

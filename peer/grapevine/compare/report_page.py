@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from importlib import resources
 from pathlib import Path
 
-from grapevine.compare import drawing, tables
-from grapevine.compare.cells import CellResult
+from grapevine.compare import drawing, tables, tuning
+from grapevine.compare.cells import ALONE, CellResult
 from grapevine.compare.drawing import short
 from grapevine.compare.plots import Plot, write_plots
 from grapevine.compare.tables import REFERENCE, TIE, Entry, Summary, factor_text, format_number, seconds_text
@@ -26,7 +26,7 @@ _SECTIONS = {
     "loss-seconds": (
         "Loss over time",
         "Each line is the training loss of the mean model. The median seed is bold, the other seeds are thin. A thin vertical "
-        "line connects the end of a bold line with its name.",
+        "line connects the end of a bold line with its name and its median time to the target.",
     ),
     "loss-samples": (
         "Loss over samples",
@@ -57,9 +57,11 @@ _TERMS = {
     "neighbours has. deadline: a time-out.",
     "scenario": "The emulated speed of the devices and the network, and the emulated failures.",
     "seconds to target": "From the moment when the last peer is ready to the first evaluation at which the training loss of the "
-    "mean model is at or below the target. A run that missed the target counts as infinitely long in a median.",
+    "mean model is at or below the target. A simulation interpolates between this evaluation and the previous one. "
+    "A run that missed the target counts as infinitely long in a median.",
     "speedup": "Median seconds to target of the same algorithm with barrier, divided by those of this method. A > marks a lower bound: "
     "no median run with barrier reached the target, so the length of these runs stands for their time.",
+    "vs. alone": "With --alone, the speedup over one machine: the fastest peer, with the batch size of one peer and all the data.",
     "samples per second": "Throughput of the cluster, counting only samples whose gradients were applied. Beside it: the ratio to the "
     "same algorithm with barrier, and the ratio that theory expects, if there is a formula.",
     "share of ceiling": "Throughput relative to an ideal cluster that never waits, communicates or recomputes.",
@@ -87,20 +89,25 @@ def element(name: str, *children: str, **attributes: str) -> Markup:
     return Markup(f"<{name}{opening}>{content}</{name}>")
 
 
-def write_comparison(folder: Path, results: Sequence[CellResult]) -> list[Path]:
-    """Write report.html, plots/, results.csv and results.json to the folder. Return the paths of all files. Raise OSError."""
+def write_comparison(folder: Path, trials: Sequence[CellResult]) -> list[Path]:
+    """Write report.html, plots/, results.csv and results.json to the folder. Return the paths of all files. Raise OSError.
+
+    All `trials` get a row in the two data files. The summaries and plots show each method at its best learning rate.
+    """
+    results = tuning.at_best_rates(trials)
     folder.mkdir(parents=True, exist_ok=True)
-    rows, summaries = [tables.row(result) for result in results], tables.summarise(results)
+    rows, summaries = [tables.row(result) for result in trials], tables.summarise(results)
     plots = write_plots(results, folder / "plots") if results else []
     tables.write_csv(rows, folder / "results.csv")
     tables.write_json(rows, summaries, folder / "results.json")
     page = folder / "report.html"
-    write_whole(page, page.with_suffix(".partial"), memoryview(render(results, summaries, plots).encode()))
+    write_whole(page, page.with_suffix(".partial"), memoryview(render(trials, summaries, plots).encode()))
     written = [path for plot in plots for path in plot.paths]
     return [page, folder / "results.csv", folder / "results.json", *written]
 
 
-def render(results: Sequence[CellResult], summaries: Sequence[Summary], plots: Sequence[Plot]) -> str:
+def render(trials: Sequence[CellResult], summaries: Sequence[Summary], plots: Sequence[Plot]) -> str:
+    results = tuning.at_best_rates(trials)
     title = headline(results)
     head = element(
         "head",
@@ -110,12 +117,13 @@ def render(results: Sequence[CellResult], summaries: Sequence[Summary], plots: S
     )
     body = element(
         "body",
-        element("p", f"Grapevine comparison, {_extent(results)}", class_="kicker"),
+        element("p", f"Grapevine comparison, {_extent(trials)}", class_="kicker"),
         element("h1", title),
         element("p", overall(results, summaries), class_="lead"),
         *_results_section(results, summaries),
         *(element("p", sentence, class_="failure") for sentence in tables.failures(results)),
         *(element("p", sentence) for sentence in tables.remarks(results, summaries)),
+        *_tuning_section(trials, summaries),
         *_time_section(summaries),
         *_plot_sections(plots),
         *_settings_section(results),
@@ -167,6 +175,10 @@ def overall(results: Sequence[CellResult], summaries: Sequence[Summary]) -> str:
         ends = [pick(pairs, key=lambda entry: entry.speed_up or 0.0) for pick in (min, max)]
         least, most = (factor_text(entry.speed_up, at_least=entry.at_least) for entry in ends)
         sentences.append(f"Against {REFERENCE} with the same algorithm, the speedups are {least} to {most}.")
+    if pairs := [entry for entry in summaries if entry.algorithm != ALONE and entry.speed_up_alone is not None]:
+        faster = sum((entry.speed_up_alone or 0.0) > TIE for entry in pairs)
+        clusters = sum(entry.algorithm != ALONE for entry in summaries)
+        sentences.append(f"The cluster is faster than one machine in {faster} of {clusters} cases.")
     missed = sum(entry.seconds is None and not entry.failed for entry in summaries)
     if missed and _target(results) != "?":
         sentences.append(f"{missed} of {len(summaries)} methods missed the target.")
@@ -201,10 +213,20 @@ def _results_section(results: Sequence[CellResult], summaries: Sequence[Summary]
     has_target = _target(results) != "?"
     if not has_target:
         text = "Set --target-loss to compare the time to a loss."
-    metrics = tables.metric_names(summaries)
-    lines = [tables.results_line(entry, metrics, has_target=has_target) for entry in summaries]
+    lines = [tables.results_line(entry, summaries, has_target=has_target) for entry in summaries]
     table = _table(summaries, lines, lambda entry: _description(entry.scenario, results))
     return [element("h2", "Results"), element("p", text), table]
+
+
+def _tuning_section(trials: Sequence[CellResult], summaries: Sequence[Summary]) -> list[Markup]:
+    if not (lines := tuning.rate_lines(trials)):
+        return []
+    text = (
+        "The median time to the target at each learning rate, or else the median final loss. "
+        "The rest of this page shows only the runs with the best rate, which is bold."
+    )
+    warnings = [element("p", sentence, class_="failure") for sentence in tuning.unfinished_searches(trials)]
+    return [element("h2", "Learning rates"), element("p", text), _table(summaries, lines, lambda entry: ""), *warnings]
 
 
 def _time_section(summaries: Sequence[Summary]) -> list[Markup]:

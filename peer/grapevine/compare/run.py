@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import closing
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,14 +27,15 @@ from grapevine.assembly.parts import (
     make_topology,
     make_wire,
 )
-from grapevine.compare.cells import UNWEIGHTED, Cell, CellResult, load, save
+from grapevine.compare.baseline import baseline_options, train_alone
+from grapevine.compare.cells import ALONE, UNWEIGHTED, Cell, CellResult, load, save
 from grapevine.compare.fingerprints import check_unchanged, make_fingerprints
 from grapevine.compare.theory import theory
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.options.scenario import files_of
-from grapevine.options.sources import ENV_ALIASES, ENV_PREFIX
+from grapevine.options.sources import DATA_VARIABLE, ENV_ALIASES, ENV_PREFIX
 from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import CHUNK_SECONDS
@@ -73,6 +73,7 @@ def default_algorithms(base: Config) -> list[str]:
 
 def check_cells(cells: Sequence[Cell], base: Config) -> None:
     """Raise ConfigError if a run of the comparison has invalid options, or if an option has no effect in any run."""
+    cells = [cell for cell in cells if cell.algorithm != ALONE]
     configs = [config_of(cell, base) for cell in cells]
     for unused in sorted(set(base.algorithm_options).difference(*(config.algorithm_options for config in configs))):
         raise ConfigError(f"--algorithm-option: none of the --algorithms has the option {unused.partition('=')[0]!r}")
@@ -105,11 +106,14 @@ def _without_unused_weights(config: Config, folder: Path) -> Config:
 
 
 def _values(cell: Cell, base: Config) -> dict[str, Any]:
+    own = {"seed": base.seed + cell.seed, "report": None, **({} if cell.lr is None else {"lr": cell.lr})}
+    if cell.algorithm == ALONE:
+        return baseline_options(base.model_copy(update={"scenario": cell.scenario})) | own
     given = base.model_dump(exclude_unset=True)
     if traits_of(cell.algorithm).shares_batches:
         given.pop("topology", None)
         given.pop("quarantine", None)
-    return {**given, **asdict(cell), "seed": base.seed + cell.seed, "report": None}
+    return {**given, "scenario": cell.scenario, "algorithm": cell.algorithm, "closing": cell.closing, **own}
 
 
 def command_line(config: Config) -> list[str]:
@@ -150,6 +154,8 @@ def _run_command(command: Sequence[str], on_log: Callable[[Mapping[str, Any]], N
     last = "the run ended before training began"
     # The run gets all options on its command line, and none from the environment.
     env = {k: v for k, v in os.environ.items() if not k.startswith(ENV_PREFIX) and k not in ENV_ALIASES.values()}
+    if DATA_VARIABLE in os.environ:
+        env[DATA_VARIABLE] = os.environ[DATA_VARIABLE]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=env) as process:
         assert process.stderr is not None
         try:
@@ -204,7 +210,7 @@ def run_cells(
             on_result(kept)
     missing = {cell: _without_unused_weights(config_of(cell, base), folder) for cell in cells if cell not in results}
     # Real runs would slow each other down, so they run one after the other.
-    real = ((cell, run_processes(config, partial(on_log, cell))) for cell, config in missing.items())
+    real = ((cell, _real(cell, config, partial(on_log, cell))) for cell, config in missing.items())
     reports = _virtual(missing, base) if simulated else real
     # If a signal interrupts this loop, the traceback still refers to the generator `reports`, so Python does not close it. Close it
     # explicitly, which ends its processes.
@@ -217,15 +223,23 @@ def run_cells(
     return [results[cell] for cell in cells]
 
 
+def _real(cell: Cell, config: Config, on_log: Callable[[Mapping[str, Any]], None]) -> dict[str, Any]:
+    return train_alone(config, simulated=False) if cell.algorithm == ALONE else run_processes(config, on_log)
+
+
 def _virtual(cells: Mapping[Cell, Config], base: Config) -> Generator[tuple[Cell, dict[str, Any]], None, None]:
     """Simulate as many runs at the same time as there are processors, and yield their reports. Virtual time does not depend on the load."""
     if not cells:
         return
     # The terminal sends Ctrl-C to all processes. Only this one handles it, and then ends the others.
     ignore_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
-    pool = ProcessPoolExecutor(min(os.cpu_count() or 1, len(cells)), context(base), initializer=ignore_interrupts)
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    pool = ProcessPoolExecutor(min(cores, len(cells)), context(base), initializer=ignore_interrupts)
     try:
-        running = {pool.submit(simulate, config): cell for cell, config in cells.items()}
+        alone = partial(train_alone, simulated=True)
+        running = {
+            pool.submit(alone if cell.algorithm == ALONE else simulate, config): cell for cell, config in cells.items()
+        }
         for finished in as_completed(running):
             yield running[finished], finished.result()
     except BrokenProcessPool:

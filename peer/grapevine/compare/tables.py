@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.compare.cells import UNWEIGHTED, CellResult, method_label, short_name
+from grapevine.compare.cells import ALONE, UNWEIGHTED, CellResult, method_label, short_name
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.logs import plain
 
@@ -44,7 +44,7 @@ _OF_REPORT = (
     "error",
 )
 _OF_THEORY = ("ceiling_samples_per_second", "reached_samples_per_second", "share_of_ceiling", "expected_speed_up")
-COLUMNS = (*_CELL, "simulated", *_OF_REPORT, *_OF_THEORY)
+COLUMNS = (*_CELL, "simulated", *_OF_REPORT, *_OF_THEORY, "lr")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,9 @@ class Summary:
         most: The longest time to the target.
         speed_up: The baseline's time divided by `seconds`. It equals `rate_gain / samples_needed`.
         at_least: Whether `speed_up` is a lower bound, because the baseline missed the target and its run time was used.
+        speed_up_alone: Like `speed_up`, but relative to the single-machine baseline.
+        at_least_alone: Whether `speed_up_alone` is a lower bound.
+        tuned_lr: The learning rate that `--tune-lr` chose.
         rate: The throughput in samples per second.
         rate_gain: The throughput relative to the baseline.
         expected_speed_up: The `rate_gain` that theory.py predicts.
@@ -83,6 +86,9 @@ class Summary:
     most: float | None
     speed_up: float | None
     at_least: bool
+    speed_up_alone: float | None
+    at_least_alone: bool
+    tuned_lr: float | None
     rate: float | None
     rate_gain: float | None
     expected_speed_up: float | None
@@ -109,9 +115,10 @@ class Summary:
 
 def row(result: CellResult) -> dict[str, Any]:
     """Return the row of a run in the table of all runs, by column. The last columns are metrics that the task defines."""
-    values = {**asdict(result.cell), "simulated": "simulation" in result.report}
+    values = {name: getattr(result.cell, name) for name in _CELL} | {"simulated": "simulation" in result.report}
     values |= {name: result.report.get(name) for name in _OF_REPORT}
     values |= {name: result.theory.get(name) for name in _OF_THEORY}
+    values["lr"] = result.report["config"].get("lr")
     values |= {f"metric {name}": value for name, value in result.report.get("metrics", {}).items()}
     return dict(plain(values))
 
@@ -143,7 +150,7 @@ def grouped(results: Iterable[CellResult]) -> dict[str, dict[tuple[str, str], li
 def summarise(results: Sequence[CellResult]) -> list[Summary]:
     """Return a summary for each method in each scenario, in the order in which they first appear in `results`."""
     return [
-        _summary(runs, methods.get((algorithm, REFERENCE), []))
+        _summary(runs, methods.get((algorithm, REFERENCE), []), methods.get((ALONE, "none"), []))
         for methods in grouped(results).values()
         for (algorithm, _), runs in methods.items()
     ]
@@ -220,10 +227,11 @@ def median_run(runs: Sequence[CellResult]) -> CellResult:
     return sorted(runs, key=order)[(len(runs) - 1) // 2]
 
 
-def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> Summary:
+def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult], alone: Sequence[CellResult]) -> Summary:
     cell = runs[0].cell
     times = [seconds_to_target(result) for result in runs]
     speed_up, at_least = _speed_up(runs, barrier)
+    speed_up_alone, at_least_alone = _speed_up(runs, alone)
     rate, barrier_rate = (_median(group, "reached_samples_per_second") for group in (runs, barrier))
     return Summary(
         scenario=cell.scenario,
@@ -237,6 +245,9 @@ def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> Summa
         most=plain(max(times)),
         speed_up=speed_up,
         at_least=at_least,
+        speed_up_alone=speed_up_alone,
+        at_least_alone=at_least_alone,
+        tuned_lr=cell.lr,
         rate=rate,
         rate_gain=rate / barrier_rate if rate is not None and barrier_rate else None,
         metrics=_metrics(runs),
@@ -379,19 +390,23 @@ class Entry(NamedTuple):
 STYLES = {"missed": "yellow", "faster": "bold green", "min – max, s": "dim"}
 
 
-def results_line(entry: Summary, metrics: Iterable[str], *, has_target: bool) -> list[Entry]:
-    """Return the line of a method in the table with the results."""
+def results_line(entry: Summary, entries: Sequence[Summary], *, has_target: bool) -> list[Entry]:
+    """Return the line of a method in the table with the results. All its `entries` determine the columns."""
     missed = has_target and entry.seconds is None
     faster = (entry.speed_up or 0) > TIE
     worst, expected = entry.worst_peer_test_accuracy, entry.expected_speed_up
     failed = f"{entry.failed} failed" if entry.failed else ""
     speed_up = factor_text(entry.speed_up, at_least=entry.at_least)
+    mark = "faster" if (entry.speed_up_alone or 0) > TIE else ""
+    alone = Entry("vs. alone", factor_text(entry.speed_up_alone, at_least=entry.at_least_alone), mark=mark)
+    metrics = metric_names(entries)
     return [
         Entry(
             "to target", seconds_text(entry.seconds) if has_target else "no target", failed, "missed" if missed else ""
         ),
         Entry("min – max, s", _spread_text(entry) if has_target else "–"),
         Entry("speedup", speed_up, mark="faster" if faster else ""),
+        *([alone] if any(each.algorithm == ALONE for each in entries) else []),
         Entry("samples/s", format_number(entry.rate)),
         Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
         Entry("accuracy", _share_text(entry.test_accuracy), "" if worst is None else f"worst {_share_text(worst)}"),
@@ -423,24 +438,27 @@ def results_table(results: Sequence[CellResult]) -> Table:
     """Return the table with the results of a comparison, for a terminal of 80 columns."""
     entries = summarise(results)
     left_out = {"samples/s", "vs. barrier", *(() if any(entry.seeds > 1 for entry in entries) else ("min – max, s",))}
-    if all(entry.closing == REFERENCE for entry in entries):  # each method would be compared with itself
+    clusters = [entry for entry in entries if entry.algorithm != ALONE]
+    if clusters != entries:  # make room for "vs. alone"; the next table has the same information
+        left_out |= {"idle", "of ceiling"}
+    if all(entry.closing == REFERENCE for entry in clusters):  # each method would be compared with itself
         left_out.add("speedup")
     has_target = any(result.report["config"].get("target_loss") is not None for result in results)
     lines = []
     for entry in entries:
-        first, *others = results_line(entry, metric_names(entries), has_target=has_target)
+        first, *others = results_line(entry, entries, has_target=has_target)
         text = "failed" if entry.failed == entry.seeds else first.text
         lines.append([first._replace(text=text), *(each for each in others if each.title not in left_out)])
-    return _table(entries, lines)
+    return terminal_table(entries, lines)
 
 
 def time_table(results: Sequence[CellResult]) -> Table:
     """Return a table for the terminal that explains the speed of each method."""
     entries = summarise(results)
-    return _table(entries, list(map(time_line, entries)), has_ceiling=True)
+    return terminal_table(entries, list(map(time_line, entries)), has_ceiling=True)
 
 
-def _table(entries: Sequence[Summary], lines: Sequence[Sequence[Entry]], *, has_ceiling: bool = False) -> Table:
+def terminal_table(entries: Sequence[Summary], lines: Sequence[Sequence[Entry]], *, has_ceiling: bool = False) -> Table:
     """Return a table with one row per method. With `has_ceiling`, include each scenario's maximum throughput (theory.py)."""
     table = Table(box=None, padding=(0, 1, 0, 0), header_style="dim")
     table.add_column("", no_wrap=True)

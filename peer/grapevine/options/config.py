@@ -168,8 +168,8 @@ class Config(BaseModel):
     # training
     task: str = Field(
         "digits",
-        description="What to train: digits, digits-cnn, or module:Class for your own task. The command simulate also accepts timing, "
-        "which has no model [alike]",
+        description="What to train: digits, digits-cnn, fashion-mnist, cifar10, cifar100, or module:Class for your own task. "
+        "The command simulate also accepts timing, which has no model [alike]",
     )
     batch_size: int = Field(
         16,

@@ -19,6 +19,8 @@ from grapevine.system.text_file import parse_toml, read_text
 from grapevine_topology.suggestion import suggest
 
 ENV_PREFIX = "GRAPEVINE_"
+#: The folder with the datasets of the built-in tasks. It is no option, because a task is constructed without the config.
+DATA_VARIABLE = "GRAPEVINE_DATA"
 #: Environment variables that launchers such as torchrun set, and that also set options of Grapevine. Variables that begin with ENV_PREFIX
 #: have precedence over them.
 ENV_ALIASES = {"peer": "RANK", "peers": "WORLD_SIZE"}
@@ -112,7 +114,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
     environment = {name: text for name, text in environment.items() if not _is_from_kubernetes(name, text)}
     for name in environment:
         # The secret is no option, because reports and logs contain all options.
-        if name.startswith(ENV_PREFIX) and name not in known and name != VARIABLE:
+        if name.startswith(ENV_PREFIX) and name not in known and name not in (VARIABLE, DATA_VARIABLE):
             raise ConfigError(f"environment: unknown variable {name}; {suggest(name, known)}")
     values: dict[str, object] = {
         field: environment[alias] for field, alias in ENV_ALIASES.items() if alias in environment

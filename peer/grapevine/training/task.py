@@ -44,6 +44,9 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
     {
         "digits": "grapevine.training.tasks.digits:DigitsMLP",
         "digits-cnn": "grapevine.training.tasks.digits:DigitsCNN",
+        "fashion-mnist": "grapevine.training.tasks.vision:FashionMNIST",
+        "cifar10": "grapevine.training.tasks.vision:CIFAR10",
+        "cifar100": "grapevine.training.tasks.vision:CIFAR100",
     }
 )
 #: The random generators are global in a process, and several peers may share a process, as in tests.

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+import torch
+
 from grapevine.assembly.parts import make_model, make_optimizer
 from grapevine.launch.tasks.results import code_of_task, loss_of
 from grapevine.monitoring.report.observation import Observation
@@ -18,8 +20,9 @@ from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
-from grapevine.training.evaluate import Cancelled, Evaluator
-from grapevine.training.task import Task
+from grapevine.training.evaluate import CPU, Cancelled, Evaluator
+from grapevine.training.flat import FlatModel
+from grapevine.training.task import Task, build_model
 from grapevine.wire.gossip_pb2 import StatusReply
 
 #: While the peers train, this training may use this many seconds of processor time between two evaluations of the cluster. So it hardly
@@ -36,9 +39,11 @@ class SingleMachine:
 
     Attributes:
         speed: How many batches per second the emulated machine computes.
+        params: The model [d].
+        nonfinite_in_a_row: The number of latest batches whose gradient was NaN or infinite.
     """
 
-    def __init__(self, config: Config, task: Task) -> None:
+    def __init__(self, config: Config, task: Task, device: torch.device = CPU) -> None:
         data = task.train_data()
         self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
         self.speed = 0.0
@@ -46,11 +51,12 @@ class SingleMachine:
         self._stream = SampleStream(
             partition_dataset(task, data, 1, seed=config.seed)[0], config.seed, 0, config.batch_size
         )
-        self._gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
+        self._gradient_worker = LocalGradientWorker(task, FlatModel(build_model(task, config.seed).to(device)), data)
         model = make_model(config, task)
-        self._x = model.vector
-        self._optimizer = make_optimizer(config, task, model, self._x)
+        self.params = model.vector
+        self._optimizer = make_optimizer(config, task, model, self.params)
         self._batches = 0
+        self.nonfinite_in_a_row = 0
 
     @property
     def curve(self) -> list[Observation]:
@@ -92,13 +98,18 @@ class SingleMachine:
         """Train until `batches` batches were computed since the start, or `enough` returns True. Raise Fatal if the code of the task
         fails."""
         while self._batches + 1 <= batches and not enough():
-            with code_of_task("the single-machine baseline was trained"):
-                self._gradient_worker.load(self._x)
-                batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
-            if batch.finite:
-                self._optimizer.step(batch.gradient, self._batches * self._batch_size, 1 / batch.num_samples)
-            self._batches += 1
+            self.step()
+
+    def step(self) -> None:
+        """Train on the next batch. Raise Fatal if the code of the task fails."""
+        with code_of_task("the single-machine baseline was trained"):
+            self._gradient_worker.load(self.params)
+            batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
+        if batch.finite:
+            self._optimizer.step(batch.gradient, self._batches * self._batch_size, 1 / batch.num_samples)
+        self.nonfinite_in_a_row = 0 if batch.finite else self.nonfinite_in_a_row + 1
+        self._batches += 1
 
     def _observe(self, evaluator: Evaluator, cancelled: IsCancelled) -> None:
         with suppress(Cancelled):
-            self._losses.append((self._batches, loss_of(evaluator, self._x, cancelled)))
+            self._losses.append((self._batches, loss_of(evaluator, self.params, cancelled)))
