@@ -42,6 +42,7 @@ NAVIGATION = {
         "docker",
         "monitoring",
         "comparing",
+        "paper",
         "plug-ins",
     ],
     "Reference": [
