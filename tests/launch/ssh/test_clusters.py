@@ -553,3 +553,30 @@ def test_slurm_tasks_with_gossip(lab: Lab) -> None:
     done = lab.start("srun -N 3 grapevine run --algorithm matcha train.py").finish()
     assert "joined 2 other peers" in done.out + done.err
     assert printed("error", done.out) < 0.3
+
+
+COUNT_CONNECTIONS = """
+import asyncio, os
+from grapevine.launch.ssh.network.tunnels import _tunnel
+
+async def main():
+    async with _tunnel("alice", 20000, 20001):
+        os.system("ss -Htn state established dport = :22 | wc -l; ssh alice ss -Hltn | grep -c :20000")
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(("can_log_in", "num_connections"), [(True, "2"), (False, "1")])
+def test_a_tunnel_uses_a_control_master_only_if_it_cannot_log_in(
+    lab: Lab, can_log_in: bool, num_connections: str
+) -> None:
+    lab.start_sshd()
+    with (lab.folder / "ssh_config").open("a") as config:
+        config.write("Host *\n ControlMaster auto\n ControlPath master\n")
+    lab.start("ssh alice 'echo connected; exec sleep 600'").wait_for("connected")
+    if not can_log_in:
+        (lab.folder / "key.pub").unlink()
+    (lab.project / "count.py").write_text(COUNT_CONNECTIONS)
+    assert lab.start("python count.py").finish().out.split() == [num_connections, "1"]
+    wait_until(lambda: ":20000" not in lab.start("ss -Hltn", on="alice").finish().out)

@@ -1,6 +1,6 @@
 """Runs a forwarder on the launcher's host, and keeps an ssh tunnel (`ssh -R`) from each host to it.
 
-A tunnel has its own ssh connection, so that gradients do not wait behind files, and the script survives its loss.
+A tunnel has its own ssh connection if possible, so that gradients do not wait behind files, and the script survives its loss.
 """
 
 from __future__ import annotations
@@ -112,29 +112,36 @@ async def setting(name: str, key: str) -> str:
 async def _tunnel(name: str, port: int, target: int) -> AsyncIterator[asyncio.StreamReader]:
     """Forward a remote port to a local one inside a `with` block, and yield ssh's output. Raise Lost or Unusable."""
     forwarding = f"-R127.0.0.1:{port}:127.0.0.1:{target}"
+    async with AsyncExitStack() as stack:
+        try:
+            output = await stack.enter_async_context(_connect(name, port, forwarding, "-oControlPath=none"))
+        except Lost:
+            # If a login needs a password or a second factor, only the user's ControlMaster reaches the host.
+            if not (path := await setting(name, "controlpath")):
+                raise
+            # The master would keep the forwarding. With the user's configuration, ssh would cancel theirs too.
+            stack.push_async_callback(_ask_ssh, "-F/dev/null", "-S", path, "-Ocancel", forwarding, "--", name)
+            output = await stack.enter_async_context(_connect(name, port, forwarding, "-oControlMaster=no"))
+        yield output
+
+
+@asynccontextmanager
+async def _connect(name: str, port: int, *words: str) -> AsyncIterator[asyncio.StreamReader]:
+    """Run ssh with more arguments, and yield its output once it forwards the remote port. Raise Lost or Unusable."""
     options = [f"-o{option}" for option in TUNNEL_OPTIONS]
-    try:
-        # Unlike -N, `cat` ends the connection if the launcher is killed.
-        async with _ssh("-T", *options, forwarding, "--", name, f"echo {IS_OPEN}; exec cat") as output:
-            try:
-                text = await asyncio.wait_for(output.readuntil(IS_OPEN.encode()), START_SECONDS)
-            except asyncio.IncompleteReadError as error:
-                text = error.partial
-            except (TimeoutError, asyncio.LimitOverrunError):
-                text = b"no answer"
-            if b"forwarding failed for listen port %d" % port in text:
-                raise Unusable(FORBIDDEN)
-            if not text.endswith(IS_OPEN.encode()):
-                raise Lost(f"the ssh connection for its tunnel failed ({cause_in(text.decode(errors='replace'))})")
-            yield output
-    finally:
-        await _cancel(name, forwarding)
-
-
-async def _cancel(name: str, forwarding: str) -> None:
-    """Remove a forwarding from a ControlMaster, which would keep it. With the user's configuration, ssh would cancel theirs too."""
-    if path := await setting(name, "controlpath"):
-        await _ask_ssh("-F/dev/null", "-S", path, "-Ocancel", forwarding, "--", name)
+    # Unlike -N, `cat` ends the connection if the launcher is killed.
+    async with _ssh("-T", *options, *words, "--", name, f"echo {IS_OPEN}; exec cat") as output:
+        try:
+            text = await asyncio.wait_for(output.readuntil(IS_OPEN.encode()), START_SECONDS)
+        except asyncio.IncompleteReadError as error:
+            text = error.partial
+        except (TimeoutError, asyncio.LimitOverrunError):
+            text = b"no answer"
+        if b"forwarding failed for listen port %d" % port in text:
+            raise Unusable(FORBIDDEN)
+        if not text.endswith(IS_OPEN.encode()):
+            raise Lost(f"the ssh connection for its tunnel failed ({cause_in(text.decode(errors='replace'))})")
+        yield output
 
 
 async def _discard(output: asyncio.StreamReader) -> None:
