@@ -115,6 +115,15 @@ api: $(VENV)/run-ready
 dashboards: $(VENV)/test-ready
 	PYTHONPATH=docker/grafana $(BIN)/python -m dashboards
 
+# Install the npm packages for the tests of what the dashboards display. It needs Node.js 18 or later
+.PHONY: grafana-packages
+grafana-packages: build/grafana/ready
+build/grafana/ready: $(addprefix tests/docker/monitoring/grafana/,package.json package-lock.json)
+	mkdir -p $(@D)
+	cp $^ $(@D)
+	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund
+	touch $@
+
 # Benchmark unchanged scripts alone, with `grapevine run` and with torch DDP, for docs/reference/results.md. It takes about an hour on an
 # otherwise idle host. It needs the Debian package dataset-fashion-mnist
 bench-scripts: $(VENV)/scripts-ready

@@ -53,11 +53,11 @@ def cluster_overview() -> Dashboard:
             _progress(),
             _connections(),
             links_section(SELECTOR),
+            edges_section(SELECTOR),
             _time(),
+            _gossip_rounds(),
             _failures(),
             _processes(),
-            edges_section(SELECTOR),
-            _other_algorithms(),
         ],
     )
 
@@ -105,7 +105,7 @@ def _now() -> Section:
             stat_panel(
                 "Rounds per second",
                 "Finished rounds, mean over the peers.",
-                Query(f"avg({rate('grapevine_round', SELECTOR, 'peer')})"),
+                Query(f"avg({rate('grapevine_rounds_total', SELECTOR, 'peer')})"),
                 unit="short",
             ),
             stat_panel(
@@ -117,7 +117,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Last round",
-                "How long ago the last round of the run ended. With the default algorithm, a round is a step.",
+                "How long ago the last round of the run ended. With shared-batch, a round is a step.",
                 Query(f"min(grapevine_round_age_seconds{{{SELECTOR}}})"),
                 unit="s",
                 decimals=0,
@@ -133,7 +133,8 @@ def _peers() -> Section:
         [
             value_table(
                 "Peers",
-                "Current values of each peer. Click on the number of a peer to open its dashboard.",
+                "Current values of each peer. Their rounds differ, because Prometheus scrapes them at different times. "
+                "Click on the number of a peer to open its dashboard.",
                 ["peer"],
                 Query(f"max by (peer) (grapevine_round{{{SELECTOR}}})", "round", unit="none"),
                 Query(f"max by (peer) (grapevine_train_loss{{{SELECTOR}}})", "train loss", unit="none", decimals=3),
@@ -149,7 +150,7 @@ def _peers() -> Section:
                     decimals=1,
                     thresholds=slow,
                 ),
-                Query(f"max by (peer) (grapevine_idle_ratio{{{SELECTOR}}})", "idle", unit="percentunit", decimals=0),
+                Query(idle(SELECTOR, "peer"), "idle", unit="percentunit", decimals=0),
                 Query(
                     mean("grapevine_staleness_updates", SELECTOR, "peer"),
                     "staleness (updates)",
@@ -192,7 +193,8 @@ def _progress() -> Section:
         [
             time_series(
                 "Rounds behind the fastest peer",
-                "The last published round of the fastest peer minus that of each peer. It is 0 while a peer keeps up.",
+                "The last published round of the fastest peer minus that of each peer. It is 0 while a peer keeps up. "
+                "With Non-blocking SGD, a straggler keeps up too, with fewer samples per round.",
                 Query(
                     f"max by (peer) (grapevine_rounds_behind{{{SELECTOR}}})",
                     "peer {{peer}}",
@@ -232,10 +234,13 @@ def _edges() -> AnyPanel:
         f" or NaN * max by (peer) ({sent})"
         f" or NaN * max by (peer) ({copy_label(f'max by (neighbor) ({sent})', 'neighbor', 'peer')})"
     )
-    edges = copy_label(copy_label(sent, "peer", "source"), "neighbor", "target")
+    # The counter of a closed link remains. Such a link is shown only if its neighbour is gone.
+    running = copy_label('max by (peer) (grapevine_round{run="$run"})', "peer", "neighbor")
+    shown = f"{sent} > 0 or ({sent} unless on (neighbor) {running})"
+    edges = copy_label(copy_label(shown, "peer", "source"), "neighbor", "target")
     return node_graph(
         "Traffic between peers",
-        "Peers with their numbers of finished rounds. The lines show the data sent per second.",
+        "Peers with their numbers of finished rounds. A lost peer has no number. Point at an arrow for the data sent per second.",
         nodes=Query(copy_label(copy_label(peers, "peer", "id"), "peer", "title", "peer $1"), unit="rounds"),
         edges=Query(f'label_join({edges}, "id", "-", "source", "target") / 1000', unit="kB/s"),
     )
@@ -312,10 +317,11 @@ def _failures() -> Section:
                 "Alerts",
                 "Pending and firing alerts of this run. docs/guides/monitoring.md has the runbooks.",
                 Query(
-                    'max by (alertname) (ALERTS{run="$run"}) or label_replace(vector(0), "alertname", "none", "", "")',
+                    '2 * max by (alertname) (ALERTS{run="$run",alertstate="firing"}) or max by (alertname) (ALERTS{run="$run"})'
+                    ' or on () label_replace(vector(0), "alertname", "none", "", "")',
                     "{{alertname}}",
                 ),
-                {"0": ("no alert", GREEN), "1": ("alert", RED)},
+                {"0": ("no alert", GREEN), "1": ("pending", YELLOW), "2": ("firing", RED)},
                 width=THIRD,
             ),
             state_timeline(
@@ -363,10 +369,10 @@ def _processes() -> Section:
     )
 
 
-def _other_algorithms() -> Section:
+def _gossip_rounds() -> Section:
     """Return the panels that do not apply to shared-batch, where all peers have the same model and step in sync."""
     return Section(
-        "Algorithms other than shared-batch",
+        "Gossip rounds",
         [
             time_series(
                 "Consensus distance",
@@ -404,7 +410,8 @@ def _other_algorithms() -> Section:
             ),
             matrix(
                 "Waiting time",
-                "Fraction of time in which the peer of the row waited for the peer of the column. A coloured column shows a slow peer.",
+                "Fraction of time in which the peer of the row waited for the peer of the column. A coloured column shows a slow peer. "
+                "With Non-blocking SGD, all values stay near 0.",
                 Query(rate("grapevine_waited_seconds_total", SELECTOR, "peer", "waited_for")),
                 down="peer",
                 across="waited_for",

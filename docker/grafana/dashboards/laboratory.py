@@ -266,7 +266,7 @@ def _staleness() -> Section:
                 "Staleness (updates), 99th percentile",
                 "99 % of the gradients are at most this stale. Estimated from histogram buckets at 0, 1, 2, 4, 8, 16 and 32.",
                 Query(
-                    quantile(0.99, "grapevine_staleness_updates", SELECTOR, "run"),
+                    f"ceil({quantile(0.99, 'grapevine_staleness_updates', SELECTOR, 'run')})",
                     "{{run}}",
                 ),
                 unit="none",

@@ -12,6 +12,7 @@ from dashboards.panels import (
     BLUE,
     GREEN,
     HALF,
+    PURPLE,
     RED,
     THIRD,
     YELLOW,
@@ -19,6 +20,7 @@ from dashboards.panels import (
     Query,
     histogram,
     label_table,
+    name_panel,
     stat_panel,
     state_timeline,
     steps,
@@ -62,7 +64,7 @@ def one_peer() -> Dashboard:
             _process(),
             _settings(),
             edges_section(EDGE_SELECTOR),
-            _other_algorithms(),
+            _gossip_rounds(),
         ],
     )
 
@@ -71,13 +73,11 @@ def _now() -> Section:
     return Section(
         "Now",
         [
-            stat_panel(
+            name_panel(
                 "State",
-                "starting, ready, training, resting (idle), finished or draining (shutting down).",
+                "starting, ready, training, idle, finished or draining (shutting down).",
                 Query(f"grapevine_state{{{SELECTOR}}} == 1", "{{state}}"),
-                unit="none",
-                trend=False,
-                thresholds=steps(GREEN),
+                {"resting": "idle"},
             ),
             stat_panel(
                 "Round",
@@ -122,7 +122,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Last round",
-                "How long ago the last round of this peer ended. With the default algorithm, a round is a step.",
+                "How long ago the last round of this peer ended. With shared-batch, a round is a step.",
                 Query(f"grapevine_round_age_seconds{{{SELECTOR}}}"),
                 unit="s",
                 decimals=0,
@@ -210,7 +210,7 @@ def _neighbors() -> Section:
                     f' + 3 * max by (neighbor) (grapevine_neighbor_state{{{EDGE_SELECTOR},state="absent"}})',
                     "peer {{neighbor}}",
                 ),
-                {"0": ("alive", GREEN), "1": ("suspect", YELLOW), "2": ("left", BLUE), "3": ("absent", BLUE)},
+                {"0": ("alive", GREEN), "1": ("suspect", YELLOW), "2": ("left", BLUE), "3": ("absent", PURPLE)},
             ),
             time_series(
                 "Round-trip time",
@@ -351,9 +351,9 @@ def _settings() -> Section:
     )
 
 
-def _other_algorithms() -> Section:
+def _gossip_rounds() -> Section:
     """Return the panels that do not apply to shared-batch, where all peers have the same model and step in sync."""
-    return Section("Algorithms other than shared-batch", [*_round_panels(), *_exchange_panels()])
+    return Section("Gossip rounds", [*_round_panels(), *_exchange_panels()])
 
 
 def _round_panels() -> Sequence[AnyPanel]:

@@ -7,7 +7,7 @@ that every series has these labels.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from grafana_foundation_sdk.builders import (
@@ -25,11 +25,14 @@ from grafana_foundation_sdk.builders.prometheus import Dataquery
 from grafana_foundation_sdk.cog.builder import Builder
 from grafana_foundation_sdk.models import common as values
 from grafana_foundation_sdk.models.dashboard import (
+    DashboardSpecialValueMapOptions,
     DataSourceRef,
     DataTransformerConfig,
     DynamicConfigValue,
     FieldColorModeId,
     Panel,
+    SpecialValueMap,
+    SpecialValueMatch,
     Threshold,
     ThresholdsMode,
     ValueMap,
@@ -46,7 +49,7 @@ FULL, HALF, THIRD, QUARTER, EIGHTH, TWELFTH = 24, 12, 8, 6, 3, 2
 #: Heights of panels, in units of about 30 pixels.
 LOW, HIGH, TALL = 4, 8, 10
 
-GREEN, YELLOW, RED, BLUE = "green", "yellow", "red", "blue"
+GREEN, YELLOW, RED, BLUE, PURPLE, NEUTRAL = "green", "yellow", "red", "blue", "purple", "text"
 
 AnyPanel: TypeAlias = Builder[Panel]
 
@@ -114,7 +117,8 @@ def time_series(
         .span(width)
         .height(HIGH)
         .unit(unit)
-        .color_scheme(dashboard.FieldColor().mode(FieldColorModeId.PALETTE_CLASSIC_BY_NAME))
+        # The palette by name uses a hash, which often gives two lines the same colour.
+        .color_scheme(dashboard.FieldColor().mode(FieldColorModeId.PALETTE_CLASSIC))
         .line_width(1)
         .fill_opacity(60 if stacked else 5)
         .show_points(values.VisibilityMode.NEVER)
@@ -145,27 +149,37 @@ def stat_panel(
     unit: str,
     thresholds: Sequence[Threshold] = (),
     decimals: int | None = None,
-    trend: bool = True,
     width: int = EIGHTH,
 ) -> AnyPanel:
-    """Return a panel with one large value and a sparkline. If `trend` is False, it shows only the series name."""
+    """Return a panel with the current value of a query, and a sparkline."""
+    # `max` joins the series of a peer whose address has changed. The padding keeps the last value of a dead run from looking current.
+    padded = replace(query, expr=f"max({query.expr}) or vector(NaN)")
+    nan_to_null = {"conversions": [{"targetField": "Value", "destinationType": "number"}]}
+    absent = DashboardSpecialValueMapOptions(SpecialValueMatch.NULL, ValueMappingResult(text="No data", color=NEUTRAL))
     panel = (
-        stat.Panel()
-        .title(title)
-        .description(description)
-        .datasource(SOURCE)
-        .span(width)
-        .height(LOW)
+        _stat(title, description, thresholds or steps(BLUE), width)
         .unit(unit)
-        .graph_mode(values.BigValueGraphMode.AREA if trend else values.BigValueGraphMode.NONE)
-        .color_mode(values.BigValueColorMode.VALUE)
-        .text_mode(values.BigValueTextMode.VALUE if trend else values.BigValueTextMode.NAME)
-        .thresholds(_absolute(thresholds or steps(BLUE)))
-        .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
+        .graph_mode(values.BigValueGraphMode.AREA)
+        .text_mode(values.BigValueTextMode.VALUE)
+        .with_transformation(_transformation("convertFieldType", nan_to_null))
+        .mappings([SpecialValueMap(options=absent)])
     )
     if decimals is not None:
         panel = panel.decimals(decimals)
-    return panel.targets([_range(query, 0) if trend else _instant(query, 0, PromQueryFormat.TIME_SERIES)])
+    return panel.targets([_range(padded, 0)])
+
+
+def name_panel(title: str, description: str, query: Query, names: Mapping[str, str]) -> AnyPanel:
+    """Return a panel with the legend of the query's current series. `names` overrides some legends."""
+    panel = (
+        _stat(title, description, steps(BLUE), EIGHTH)
+        .unit("none")
+        .graph_mode(values.BigValueGraphMode.NONE)
+        .text_mode(values.BigValueTextMode.NAME)
+    )
+    for legend, name in names.items():
+        panel = panel.override_by_name(legend, [DynamicConfigValue(id_val="displayName", value=name)])
+    return panel.targets([_instant(query, 0, PromQueryFormat.TIME_SERIES)])
 
 
 def bar_gauge(
@@ -186,6 +200,7 @@ def bar_gauge(
         .height(HIGH)
         .unit(unit)
         .min(0)
+        .decimals(1)
         .orientation(values.VizOrientation.HORIZONTAL)
         .display_mode(values.BarGaugeDisplayMode.GRADIENT)
         .thresholds(_absolute(thresholds))
@@ -232,8 +247,9 @@ def state_timeline(
         .span(width)
         .height(HIGH)
         .mappings([_value_mapping(texts)])
-        .color_scheme(dashboard.FieldColor().mode(FieldColorModeId.THRESHOLDS))
-        .show_value(values.VisibilityMode.NEVER)
+        # With colours by thresholds, this panel would ignore the mappings.
+        .color_scheme(dashboard.FieldColor().mode(FieldColorModeId.FIXED).fixed_color(NEUTRAL))
+        .show_value(values.VisibilityMode.AUTO)
         .merge_values(True)
         .row_height(0.8)
         .fill_opacity(80)
@@ -318,14 +334,20 @@ def matrix(
         down: The label that indexes the rows.
         across: The label that indexes the columns.
     """
-    cells = {"type": "color-background", "mode": "gradient"}
+    # As a default of the panel, the unit would also format the labels of the rows.
+    cells = [
+        DynamicConfigValue(id_val="unit", value=unit),
+        DynamicConfigValue(id_val="decimals", value=0),
+        DynamicConfigValue(id_val="custom.cellOptions", value={"type": "color-background", "mode": "gradient"}),
+    ]
     grouped = {"rowField": down, "columnField": across, "valueField": "Value", "emptyValue": "zero"}
     return (
         _table(title, description, FULL, TALL)
-        .unit(unit)
         .thresholds(_absolute(thresholds))
+        .with_transformation(_transformation("sortBy", {"sort": [{"field": across}]}))
         .with_transformation(_transformation("groupingToMatrix", grouped))
-        .override_by_field_type("number", [DynamicConfigValue(id_val="custom.cellOptions", value=cells)])
+        .with_transformation(_transformation("sortBy", {"sort": [{"field": f"{down}\\{across}"}]}))
+        .override_by_field_type("number", cells)
         .targets([_instant(query, 0, PromQueryFormat.TABLE)])
     )
 
@@ -343,7 +365,8 @@ def node_graph(
         nodes: A query with the labels id and title.
         edges: A query with the labels id, source and target.
     """
-    renamed = {"Value #nodes": "mainstat", "Value #edges": "mainstat"}
+    # The panel ignores renamed fields, so the value is copied to a new one. `timeSeries` would join the nodes with the edges.
+    copied = {"alias": "mainstat", "mode": "reduceRow", "reduce": {"reducer": "last"}, "timeSeries": False}
     node_options = nodegraph.NodeOptions().main_stat_unit(nodes.unit)
     edge_options = nodegraph.EdgeOptions().main_stat_unit(edges.unit)
     return (
@@ -355,16 +378,16 @@ def node_graph(
         .height(TALL)
         .nodes(node_options)
         .edges(edge_options)
-        .with_transformation(
-            _transformation("organize", {"excludeByName": {"Time": True}, "indexByName": {}, "renameByName": renamed})
-        )
-        .targets(
-            [
-                _instant(nodes, 0, PromQueryFormat.TABLE).ref_id("nodes"),
-                _instant(edges, 1, PromQueryFormat.TABLE).ref_id("edges"),
-            ]
-        )
+        .with_transformation(_transformation("calculateField", copied))
+        # If a query were named "nodes", the panel would fail on its empty result.
+        .targets([_instant(nodes, 0, PromQueryFormat.TABLE), _instant(edges, 1, PromQueryFormat.TABLE)])
     )
+
+
+def _stat(title: str, description: str, thresholds: Sequence[Threshold], width: int) -> stat.Panel:
+    panel = stat.Panel().title(title).description(description).datasource(SOURCE).span(width).height(LOW)
+    panel = panel.color_mode(values.BigValueColorMode.VALUE).thresholds(_absolute(thresholds))
+    return panel.reduce_options(common.ReduceDataOptions().calcs(["last"]))
 
 
 def _table(title: str, description: str, width: int, height: int) -> table.Panel:

@@ -15,6 +15,7 @@ from dashboards.panels import (
     YELLOW,
     AnyPanel,
     Query,
+    name_panel,
     stat_panel,
     state_timeline,
     steps,
@@ -69,7 +70,8 @@ def _lost(*states: str) -> str:
     return f'max(sum by (peer) (grapevine_peers{{{RUN},state=~"suspect|left"}}) and on (peer) {_in_state(*states)})'
 
 
-GAIN = f"quantile(0.5, {_of_training('grapevine_gain_ratio')})"
+#: A peer that has measured no speedup exports 0.
+GAIN = f"quantile(0.5, {_of_training('grapevine_gain_ratio')} > 0)"
 LIMIT = f"sum by (limit) ({_of_training('grapevine_script_gain_limit')})"
 PROGRESS = f"max(grapevine_script_progress_ratio{{{RUN}}} and on (peer) {_in_state('training', 'ended')})"
 
@@ -99,12 +101,11 @@ def _now() -> Section:
                 unit="suffix:x",
                 decimals=1,
             ),
-            stat_panel(
+            name_panel(
                 "Bottleneck",
                 "What limits the speedup most. The web page and `grapevine top` suggest a fix. none: the run scales well.",
-                Query(f'topk(1, {LIMIT} > 0) or on () label_replace(vector(0), "limit", "none", "", "")', "{{limit}}"),
-                unit="none",
-                trend=False,
+                Query(f'topk(1, {LIMIT} > 0) or on () label_replace(0 * {GAIN}, "limit", "none", "", "")', "{{limit}}"),
+                BOTTLENECKS,
             ),
             stat_panel(
                 "Training",

@@ -49,7 +49,7 @@ def _needed_labels(panel: Mapping[str, Any], target: Mapping[str, Any]) -> set[s
     """Return the labels that the result of a query must have, because the panel shows them: in its legend, as columns of a table, or in a
     node graph."""
     if panel["type"] == "nodeGraph":
-        return {"nodes": {"id", "title"}, "edges": {"id", "source", "target"}}[target["refId"]]
+        return {"A": {"id", "title"}, "B": {"id", "source", "target"}}[target["refId"]]
     needed = set(re.findall(r"{{(\w+)}}", target.get("legendFormat", "")))
     for step in panel.get("transformations", []):
         options = step["options"]

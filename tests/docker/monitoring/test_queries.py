@@ -18,7 +18,8 @@ from typing import Any
 
 import pytest
 
-from tests.docker.monitoring.panel_queries import PanelQuery, boards, queries, with_variables
+from tests.docker.monitoring.grafana.display import display, needs_grafana
+from tests.docker.monitoring.panel_queries import PanelQuery, boards, panels, queries, with_variables
 from tests.docker.monitoring.prometheus import (
     SCRAPE_SECONDS,
     SPEEDUP,
@@ -115,6 +116,37 @@ def test_every_query_of_panels_and_rules_returns_data(monitoring: Monitoring) ->
         return "\n".join([*_panels(monitoring), *_variables(monitoring), *_rules(monitoring), *_numbers(monitoring)])
 
     wait_until(problems, lambda found: not found)
+
+
+@needs_grafana
+@pytest.mark.scripts
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
+def test_grafana_displays_a_gossip_run_and_its_killed_peer(monitoring: Monitoring) -> None:
+    """grafana/test_display.py checks exact values. A late scrape empties some panels, so each pattern must match only once."""
+    variables = {**VALUES, "run": "gossip", "runs": ".*", "peer": str(STRAGGLER)}
+    missing = {
+        *(
+            (f"cluster {panel['type']}: {panel['title']}", r".*=(?!No data|NaN)\w.*")
+            for panel in panels(BOARDS["cluster.json"])
+        ),
+        ("cluster stat: Peers missing", "=1 red"),
+        ("cluster state-timeline: Routes", f"peer . to {VICTIM}=missing red"),
+        ("cluster state-timeline: Alerts", "GrapevinePeerDown=firing red"),
+        ("cluster nodeGraph: Traffic between peers", r"peer 1=\d+\.00 rounds text"),
+        ("cluster nodeGraph: Traffic between peers", r"1 to 2=[\d.]+ kB/s text"),
+        ("peer state-timeline: State", f"peer {VICTIM}=suspect yellow"),
+    }
+
+    def still_missing() -> set[tuple[str, str]]:
+        now = int(time.time())
+        (screen,) = display(monitoring.prometheus, variables, now - int(monitoring.seconds), now)
+        for panel, pattern in list(missing):
+            if any(re.fullmatch(pattern, f"{name}={text} {color}") for name, text, color in screen[panel]):
+                missing.remove((panel, pattern))
+        return missing
+
+    wait_until(still_missing, lambda found: not found)
 
 
 @pytest.mark.slow
@@ -322,7 +354,7 @@ def _numbers(monitoring: Monitoring) -> Iterator[str]:
         for query in queries(name, board):
             expr = with_variables(query.expr, {**VALUES, **CHOSEN[name]})
             if query.where == "peer.json: Slowness (A)":  # it varies with the load, but its alert has fired
-                expr = f"max_over_time({expr}[1h])"
+                expr = f"max_over_time(({expr})[5m:100ms])"
             is_valid = known.pop(query.where, None)
             if is_valid and not all(map(is_valid, _values(monitoring.prometheus.instant(expr)))):
                 yield f"{query.where}: {monitoring.prometheus.instant(expr)}"
