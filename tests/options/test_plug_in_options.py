@@ -14,10 +14,14 @@ from grapevine.cli.places import passed_on
 from grapevine.cli.template import template
 from grapevine.compare.cells import Cell
 from grapevine.compare.run import check_cells, config_of
-from grapevine.options.config import Config, validated
+from grapevine.launch.slots.start import Place, take_slot
+from grapevine.options.config import SCRIPT, Config, validated
 from grapevine.options.scripts import read_options
 from grapevine.options.sources import load
-from grapevine.system.exit_codes import ConfigError
+from grapevine.security.keyring import new_keyring
+from grapevine.system.exit_codes import ConfigError, Fatal
+from tests.launch.test_join import answer
+from tests.ports import free_address
 
 TYPED = f"{__name__}:Typed"
 
@@ -74,6 +78,24 @@ def test_options_and_metrics_are_not_state() -> None:
 def test_the_handshake_compares_values_and_not_spellings() -> None:
     assert handshake_options(typed({})) == handshake_options(typed("rate=1.00; is-lazy=no"))
     assert handshake_options(typed({})) != handshake_options(typed("rate=2"))
+
+
+@pytest.mark.parametrize(
+    ("choice", "spec", "name"),
+    [("algorithm", TYPED, "period"), ("topology", "examples.gradient_push:Exponential", "fan_out")],
+)
+def test_a_joining_script_adopts_the_options_or_has_the_same(choice: str, spec: str, name: str) -> None:
+    address, table = free_address(), f"{choice}_options"
+    invitation = answer(new_keyring(), task=SCRIPT, **{choice: spec, table: f"{name}=2"})
+    invitation.invitation.addresses[:] = [address, "", ""]
+
+    def join(own: dict[str, object]) -> Config:
+        return take_slot(address, invitation, set(), {choice: spec, **own}, Place(address)).config
+
+    assert getattr(join({}), table) == (f"{name}=2",)
+    join({table: [f"{name}=2.0"]})
+    with pytest.raises(Fatal, match=f"has --{choice}-option {name}=2, not 3"):
+        join({table: [f"{name}=3"]})
 
 
 def test_sources_are_merged_by_name_without_an_import(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ EDGE_WRITERS: list[Any] = [
     nx.write_edgelist,
     nx.write_weighted_edgelist,
     partial(nx.write_edgelist, delimiter=","),
-    partial(nx.write_edgelist, data=["weight"], delimiter="\t"),
+    partial(nx.write_weighted_edgelist, delimiter="\t"),
 ]
 
 
@@ -49,7 +49,8 @@ def test_matrices_of_numpy(file: Path, matrix: Matrix) -> None:
 
 @pytest.mark.parametrize("write", EDGE_WRITERS)
 def test_weighted_edges_of_networkx(file: Path, write: Any) -> None:
-    write(nx.Graph([(2, 1, {"weight": np.float64(0.25), "note": "a, {b} # c"}), (1, 0, {"weight": 0.5})]), file)
+    edges: Any = [(2, 1, {"weight": np.float64(0.25), "note": "a, {b} # c"}), (1, 0, {"weight": 0.5})]
+    write(nx.Graph(edges), file)
     assert mixing(file)[1].tolist() == [0.5, 0.25, 0.25]
     write(nx.from_numpy_array(PATH), file)
     np.testing.assert_allclose(mixing(file), PATH)
@@ -77,6 +78,7 @@ def test_no_small_undirected_graph_is_ambiguous(file: Path) -> None:
     [
         (",0,1,2\n0,.333,0,.5\n1,.333,.5,0\n2,.333,.5,.5", ""),
         ("Weights\n;c;a;b\na;0,5;0,333;0\nb;0;0,333;0,5\nc;0,5;0,333;0,5", ""),
+        ("peer,a,b,c,note\na,.333,0,.5,x\nb,.333,.5,0,y\nc,.333,.5,.5,z", ""),
         (",target,source\n0,1,0\n1,2,0\n2,2,1\n3,0,2", "directed-edges"),
         ("0 1  # uplink\r\n0 2\r\n1 2\r\n2 0", "directed-edges"),
         ("[[0, 1], [0, 2], [1, 2], [2, 0]]", "directed-edges"),

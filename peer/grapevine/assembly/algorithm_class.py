@@ -8,7 +8,7 @@ from functools import cache, lru_cache
 from typing import Any
 
 from grapevine.assembly.checked_round import CheckedRound
-from grapevine.assembly.plug_in_options import canonical, declarations
+from grapevine.assembly.plug_in_options import declarations
 from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors, with_options
 from grapevine.options.config import Config
 from grapevine.options.methods import METHODS, PlugInOptions
@@ -45,11 +45,6 @@ def configured_class(config: Config) -> type[Algorithm]:
 def option_names(algorithm: str) -> set[str]:
     """Return the names that --algorithm-option accepts for this algorithm."""
     return set(declarations(algorithm_class(algorithm), DeclaredOption))
-
-
-def options_in_handshake(config: Config) -> str:
-    """Return all options of a plug-in algorithm as one text. It includes the defaults, which may differ between two copies of its code."""
-    return canonical({name: getattr(configured_class(config), name) for name in option_names(config.algorithm)})
 
 
 @lru_cache(maxsize=8)  # a simulator calls this for each of its peers

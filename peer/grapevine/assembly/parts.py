@@ -12,8 +12,9 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from grapevine.assembly.algorithm_class import algorithm_class, configured_class, options_in_handshake
-from grapevine.assembly.plug_ins import load_topology
+from grapevine.assembly.algorithm_class import algorithm_class, configured_class, option_names
+from grapevine.assembly.plug_in_options import canonical, option_values
+from grapevine.assembly.plug_ins import load_class, load_topology
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import (
@@ -25,7 +26,7 @@ from grapevine.options.methods import (
     RobustMixing,
     SyncSGDOptions,
 )
-from grapevine.options.plug_ins import is_plug_in
+from grapevine.options.plug_ins import is_plug_in, option_texts
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
 from grapevine.options.topology_file import static_graph
 from grapevine.protocols.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
@@ -226,9 +227,17 @@ def handshake_options(config: Config) -> dict[str, object]:
     values = alike(in_effect(config))
     if values.get("consensus_step") == wire_dtype(config).fraction:
         values["consensus_step"] = None  # this default follows from wire_dtype, which is compared too
-    if own := options_in_handshake(config):
-        values["algorithm_options"] = own
-    return values
+    return values | {f"algorithm_option {name}": text for name, text in plug_in_options(config, "algorithm").items()}
+
+
+def plug_in_options(config: Config, choice: str) -> dict[str, str]:
+    """Return the options of the "algorithm" or "topology", including defaults, in one spelling. This imports the plug-in."""
+    if choice == "algorithm":
+        return canonical({name: getattr(configured_class(config), name) for name in option_names(config.algorithm)})
+    if not is_plug_in(config.topology):
+        return option_texts(config.topology_options)
+    plug_in = load_class("--topology", config.topology, Topology, "grapevine.topology")
+    return canonical(option_values("--topology-option", config.topology, plug_in, config.topology_options))
 
 
 def steps_locally(config: Config) -> bool:

@@ -49,13 +49,13 @@ def option_values(flag: str, spec: str, plug_in: type, given: Sequence[str]) -> 
     return values
 
 
-def canonical(values: Mapping[str, object]) -> str:
-    """Return a text that is equal on all hosts if the values are equal."""
+def canonical(values: Mapping[str, object]) -> dict[str, str]:
+    """Return for each option a text that is equal on all hosts if the values are equal."""
 
     def plain(value: object) -> object:
         return sorted(map(str, value)) if isinstance(value, set | frozenset) else str(value)
 
-    return " ".join(f"{name}={json.dumps(values[name], sort_keys=True, default=plain)}" for name in sorted(values))
+    return {name: json.dumps(value, sort_keys=True, default=plain) for name, value in values.items()}
 
 
 def _parse(adapter: TypeAdapter[Any], text: str) -> object:

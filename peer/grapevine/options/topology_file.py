@@ -119,7 +119,7 @@ def _without_labels(path: Path, rows: list[TableRow]) -> list[TableRow]:
     titles, body = split_header(rows, len(rows))
     if not body:
         raise TopologyError(f"{path}: found no numbers; write a matrix, or edges between the peer ids 0, 1, 2, ...")
-    width = len(body[-1].cells)
+    width = max(len(row.cells) for row in body)
     for line, cells in titles:
         roles = [_COLUMNS.get(cell.lower()) for cell in cells]
         if len(cells) != width or not {0, 1} <= set(roles):
@@ -133,7 +133,7 @@ def _without_labels(path: Path, rows: list[TableRow]) -> list[TableRow]:
         return [TableRow(row.line, [row.cells[k] for k in order]) for row in body]
     # Rows of up to three numbers may be edges, whose ids must not be taken for labels.
     if width > 3 or None in numbers([cell for row in body for cell in row.cells]):
-        for size in (width, width - 1):
+        for size in (width, width - 1, len(body)):
             above, matrix = split_header(rows, size)
             if len(matrix) == size > 1:
                 matrix = without_names(path, above, matrix, size)

@@ -519,9 +519,7 @@ def take_slot(
 
 
 def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
-    """Raise Fatal if a script has another value for an option that must be equal on all peers.
-
-    The handshake compares the options of plug-ins, because that needs their types and defaults."""
+    """Raise Fatal if a script has another value for an option that must be equal on all peers."""
     theirs = run.model_dump(mode="json")
     for name in sorted(
         own.keys() & theirs.keys() - {"task", *OPTION_TABLES},
@@ -529,6 +527,20 @@ def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
     ):
         if is_alike(name) and own[name] != theirs[name]:
             what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all peers with the same options"
+            raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
+    for table in OPTION_TABLES:
+        if own.get(table, theirs[table]) != theirs[table]:
+            _check_plug_in_options(address, run, validated({**theirs, table: own[table]}), table)
+
+
+def _check_plug_in_options(address: str, run: Config, own: Config, table: str) -> None:
+    """Raise Fatal unless the options differ only in their spelling. This imports the plug-in, so the local user must have named it."""
+    from grapevine.assembly.parts import plug_in_options  # imports torch
+
+    theirs, ours = (plug_in_options(each, table.removesuffix("_options")) for each in (run, own))
+    for name in sorted(theirs.keys() & ours.keys()):
+        if theirs[name] != ours[name]:
+            what = f"has {flag(table)} {name}={theirs[name]}, not {ours[name]}; start all peers with the same options"
             raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
 
 
