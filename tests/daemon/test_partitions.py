@@ -90,6 +90,15 @@ def test_the_survivors_of_killed_peers_succeed(line: str) -> None:
     assert not splits(kill(1, 2, 3, 4), topology=line)
 
 
+def test_a_directed_graph_must_stay_strongly_connected(tmp_path: Path) -> None:
+    (path := tmp_path / "edges.txt").write_text("0 1\n1 2\n2 3\n3 4\n4 0\n3 0")
+    options = {"algorithm": "examples.gradient_push:GradientPush", "topology_options": "format=directed-edges"}
+    assert not splits(kill(4), topology=str(path), **options)
+    found = splits(kill(1), topology=str(path), **options)
+    assert found.keys() == {0, 2, 3, 4}
+    assert "no directed path is left from peer 0 to peer 2" in found[0].sentence
+
+
 def test_a_peer_that_finishes_early_causes_no_partition(line: str) -> None:
     slow = ("0=5x", "1=5x", "2=5x", "3=5x")
     assert not splits(kill(), topology=line, algorithm="ad-psgd", straggler=slow, max_rounds=5, max_seconds=None)

@@ -84,6 +84,7 @@ def test_the_simulator_follows_the_recursion(tmp_path: Path, fault: str) -> None
         )
         matrices[3:] = [without((0, 1))] * 5
     simulation.run()
+    assert simulation.failure is None
     models, weights = oracle(run, matrices)
     peers = algorithms(simulation)
     np.testing.assert_allclose([each.state.params.tolist() for each in peers[live]], models[live], atol=1e-4)
@@ -104,6 +105,7 @@ def test_a_peer_without_in_neighbors_does_not_diverge(tmp_path: Path) -> None:
     ring = (np.eye(4) + np.roll(np.eye(4), 1, 0)) / 2
     run = settings(tmp_path, ring, "[[crash]]\npeer = 3\nat = 3.5", chunk_seconds=1, max_rounds=170)
     (simulation := Simulation(run)).run()
+    assert "no directed path is left from peer 1 to peer 0" in str(simulation.failure)
     assert algorithms(simulation)[0].drained_rounds.value > 150
     for each in algorithms(simulation)[:3]:
         assert (each.state.params[:6] - torch.arange(1, 7)).abs().max() < 1.5

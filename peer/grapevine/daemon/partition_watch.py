@@ -16,7 +16,7 @@ from typing import Final, Literal
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.members.records import MAX_BROKEN_LINKS, State
 from grapevine.protocols.gossip.host import RoundInterpreter
-from grapevine.protocols.gossip.partitions import Split, StalledEdges, partitioned, unmixed
+from grapevine.protocols.gossip.partitions import Split, StalledEdges, one_way, partitioned, unmixed
 from grapevine.protocols.gossip.round import RoundReport
 from grapevine.system.logs import event
 from grapevine.transport.client import PeerUnreachable
@@ -53,6 +53,7 @@ class PartitionWatch:
         self._losses: dict[int, _Loss] = {}
         self._part = {control.peer}
         self._unmixed: Split | None = None
+        self._one_way: Split | None = None
         self._is_running = False
 
     async def run(self, seconds_before: float) -> None:
@@ -94,7 +95,7 @@ class PartitionWatch:
     def split(self) -> Split | None:
         """Return why the run fails if it ends now, or None."""
         self._update()
-        return self._partitioned() or self._unmixed
+        return self._partitioned() or self._unmixed or self._one_way
 
     def is_settled(self) -> bool:
         """Return whether all lost peers were asked, and a partition has had time to heal."""
@@ -129,6 +130,12 @@ class PartitionWatch:
         }
         if not is_ending:
             self._part = training - lost | {coordination.peer}
+            # Peers that stop in order do not count, because at the end all of them do so, one after the other.
+            slots = range(coordination.schedule.num_peers)
+            remaining = (j for j in slots if not (j in lost and self._losses[j].finding))
+            self._one_way = one_way(
+                coordination.schedule, remaining, lambda j: records[j].stalled_edges if j in records else ()
+            )
         if not any(records[j].stalled_edges for j in self._part):
             self._unmixed = None
         elif not is_ending:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from grapevine.protocols.gossip.partitions import Split, component, partitioned, unmixed
+from grapevine.protocols.gossip.partitions import Split, component, one_way, partitioned, unmixed
 from grapevine.sim.driver import SimPeer
 
 
@@ -15,6 +15,8 @@ def find_split(peers: Mapping[int, SimPeer], usable: Callable[[int], Iterable[in
         return split
     for peer in peers.values():
         peer.stalled.see_wait(now)
+    if split := one_way(peers[first].schedule, peers, lambda i: peers[i].stalled.ends):
+        return split
     if not (reasons := [reason for peer in peers.values() for reason in peer.stalled.reasons.values()]):
         return None
     return unmixed(

@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 from grapevine.protocols.gossip.host import RoundInterpreter
 from grapevine.protocols.gossip.round import RoundReport
+from grapevine_topology import Schedule
+from grapevine_topology.directed import DirectedSchedule, missing_path
 
 #: An edge is stalled if no exchange completed on it for this many seconds, this many attempted rounds, and half of the training so far.
 STALLED_SECONDS: Final = 20.0
@@ -99,6 +101,20 @@ def unmixed(
     why = next((_CAUSES.get(each, f"the exchanges were dropped ({each}); check their links") for each in reasons), "")
     cause = f"{_names(part)} could not mix with {_names(others)} in the second half of the training"
     return Split((*sorted(part),), f"{cause}: {why or 'no exchange between them completed; check their links'}")
+
+
+def one_way(schedule: Schedule, peers: Iterable[int], stalled: Callable[[int], Collection[int]]) -> Split | None:
+    """Return the split if a directed graph is not strongly connected among `peers`, without its stalled edges."""
+    if not isinstance(schedule, DirectedSchedule):
+        return None
+    ids = sorted(peers)
+    index = {peer: k for k, peer in enumerate(ids)}
+    edges = {(i, j) for each in schedule.rounds for i, j, _ in each if i in index and j in index}
+    working = [(index[i], index[j]) for i, j in edges if j not in stalled(i) and i not in stalled(j)]
+    if (pair := missing_path(len(ids), working)) is None:
+        return None
+    cause = f"no directed path is left from peer {ids[pair[0]]} to peer {ids[pair[1]]}"
+    return Split((*ids,), f"{cause}; restore the lost peers and links, or use a topology with more edges")
 
 
 @dataclass(slots=True)
