@@ -1,4 +1,4 @@
-"""Read the topology files that numpy, networkx, pandas and spreadsheets write. grapevine_topology/tables.py interprets their numbers."""
+"""Read the topology files that numpy, networkx, pandas and spreadsheets write. `from_table` interprets their numbers."""
 
 from __future__ import annotations
 
