@@ -129,7 +129,7 @@ async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report() -
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
     with Results(config, reporter) as results:
         async with asyncio.timeout(20):
-            report, _ = await standalone._run(slot, reporter, results, lambda: None)
+            report, _ = await standalone._run(slot, reporter, results)
     assert results.fatal is not None
     assert results.fatal.code is ExitCode.TASK
     assert "the flux capacitor is empty" in results.fatal.sentence
