@@ -30,6 +30,7 @@ from grapevine.options.config import (
     joined,
 )
 from grapevine.options.methods import CHOICES
+from grapevine.options.plug_ins import OPTION_TABLES
 from grapevine.options.sources import ENV_PREFIX, load
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
@@ -260,6 +261,8 @@ def _parameters(name: str, own: Help | None = None) -> list[inspect.Parameter]:
         "rich_help_panel": panel,
         "show_default": False,
     }
+    if name in OPTION_TABLES:
+        shown["metavar"] = "<str>"  # a longer one truncates the flags of `grapevine run` in 80 columns
     if field.annotation is not bool:
         option = typer.Option(spelled, **shown)
         return [_keyword(name, Annotated[_plain_type(field.annotation) | None, option])]
