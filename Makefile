@@ -24,7 +24,7 @@ test-fast: lint types contracts unit-fast
 
 # The trackers are installed last, because the frameworks import those that they find.
 test-all:
-	$(MAKE) --keep-going --jobs 1 test test-rest test-scripts test-clusters test-versions test-trackers
+	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test test-rest test-scripts test-clusters test-versions test-trackers
 
 lint: $(VENV)/test-ready
 	$(BIN)/ruff check .

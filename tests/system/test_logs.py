@@ -150,7 +150,9 @@ def named_events(path: Path) -> Iterator[str]:
     """Yield the names of all log events in the source file at this path. They are arguments of `event(...)`, or of the methods with which a
     `Reporter` logs events."""
     if not re.search(
-        r"grapevine\.(system\.logs|monitoring\.terminal\.console) import|^def event\(", path.read_text(), re.MULTILINE
+        r"grapevine\.(system\.logs|monitoring\.terminal\.console) import|^def event\(|\.emit\(",
+        path.read_text(),
+        re.MULTILINE,
     ):
         return
     for node in ast.walk(ast.parse(path.read_text())):
