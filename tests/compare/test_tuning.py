@@ -16,6 +16,7 @@ from grapevine.compare.baseline import train_alone
 from grapevine.compare.cells import ALONE, Cell, CellResult, matrix
 from grapevine.compare.report_page import headline
 from grapevine.compare.run import config_of, run_cells
+from grapevine.compare.tables import remarks, summarise
 from grapevine.compare.tuning import MAX_RATES, at_best_rates, run_and_tune, unfinished_searches
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
@@ -80,6 +81,23 @@ def test_the_baseline_is_plain_sgd_at_the_speed_of_the_fastest_peer(tmp_path: Pa
 def test_a_baseline_that_diverges_ends_without_a_limit() -> None:
     config = config_of(Cell("none", ALONE, "none", 0), validated({"lr": 1e30, "target_loss": 0.1}))
     assert "lower --lr" in train_alone(config, simulated=True)["error"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "expected"),
+    [
+        ({"max_samples": 96}, ["dpsgd first in scenario one-4x stopped at --max-samples"]),
+        ({"max_rounds": 2}, ["one machine in scenario one-4x stopped at --max-rounds"]),
+        ({"max_seconds": 0.2, "max_samples": 9600, "max_rounds": 100}, []),
+    ],
+)
+def test_a_limit_that_disadvantages_a_method_is_reported(limit: dict[str, float], expected: list[str]) -> None:
+    results = []
+    for cell in matrix(["one-4x"], ["dpsgd", ALONE], ["barrier", "first"], 1):
+        config = config_of(cell, validated({"peers": 2, "task": "tests.daemon.tasks:Linear", **limit}))
+        report = train_alone(config, simulated=True) if cell.algorithm == ALONE else simulate(config)
+        results.append(CellResult(cell, report, {}))
+    assert [remark.partition(",")[0] for remark in remarks(results, summarise(results))] == expected
 
 
 def test_tuning_needs_a_limit_beside_the_target(grapevine: Grapevine, tmp_path: Path) -> None:

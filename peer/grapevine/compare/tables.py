@@ -328,6 +328,7 @@ def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list
             f"--max-rounds {limits.pop()} is not the same amount of work for all algorithms. With {', '.join(updates)}, a round is one "
             "gradient of one peer, with the others one gradient of each peer. Compare the loss over samples or over time."
         )
+    sentences += dict.fromkeys(filter(None, map(_unequal_limit, results)))
     unweighted = {
         short_name(result.cell.algorithm)
         for result in results
@@ -343,6 +344,23 @@ def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list
         if entry.wasted_fraction and entry.sample_skew is not None and entry.least_share is not None
     ]
     return sentences
+
+
+def _unequal_limit(result: CellResult) -> str | None:
+    """Return a note if a run ended at a limit that allows other methods more samples."""
+    report, config = result.report, result.report["config"]
+    if report.get("error") or math.isfinite(seconds_to_target(result)):
+        return None
+    if report["wall_seconds"] >= (config.get("max_seconds") or math.inf):
+        return None
+    has_all_rounds = report["rounds"] >= (config.get("max_rounds") or math.inf)
+    if has_all_rounds and result.cell.algorithm == ALONE:
+        cause = "--max-rounds, which gives it the samples of only one peer"
+    elif not has_all_rounds and report["samples"] < 0.9 * (config.get("max_samples") or 0):
+        cause = "--max-samples, which counts its partial or missing batches as full ones"
+    else:
+        return None
+    return f"{result.cell.label} in scenario {result.cell.scenario} stopped at {cause}. --max-seconds is equal for all methods."
 
 
 def format_number(value: float | None) -> str:
