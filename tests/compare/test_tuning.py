@@ -50,6 +50,12 @@ def test_the_search_leaves_rates_at_which_most_seeds_diverge() -> None:
     assert {run.cell.lr for run in at_best_rates(tuned(outcome))} == {0.25}
 
 
+@pytest.mark.parametrize("good", [0.25, 8.0])
+def test_the_search_does_not_stop_at_the_best_of_several_untrained_models(good: float) -> None:
+    trials = tuned(lambda cell, lr: example(seconds=5.0 if lr == good else None, train_loss=1.99 if lr == 2 else 2.0))
+    assert {run.cell.lr for run in at_best_rates(trials)} == {good}
+
+
 def test_a_search_that_ends_at_the_edge_is_reported() -> None:
     trials = tuned(lambda cell, lr: example(seconds=None, train_loss=1 / lr))
     assert len(trials) == 6 * MAX_RATES

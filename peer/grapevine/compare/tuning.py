@@ -16,6 +16,8 @@ from grapevine.compare.tables import Entry, grouped, median_seconds, seconds_tex
 
 #: The search tries at most this many rates for one method.
 MAX_RATES = 8
+#: A run has learned something if its loss fell by this fraction.
+MIN_PROGRESS = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +33,10 @@ class Search:
 
     @property
     def untried(self) -> float | None:
-        """A neighbour of the best rate that has no runs, or None if the best rate is inside the grid."""
+        """The next rate to try, or None if the best rate trains the model and is inside the grid."""
+        if _is_on_plateau(self.runs[self.best]):
+            # Both a tiny rate and a collapsed model stay near the first loss, so the ranking is noise. Search in both directions.
+            return max(self.runs) * 2 if len(self.runs) % 2 else min(self.runs) / 2
         return next((lr for lr in (self.best * 2, self.best / 2) if lr not in self.runs), None)
 
     def entry(self, lr: float) -> Entry:
@@ -47,6 +52,14 @@ class Search:
 def _median_loss(runs: Sequence[CellResult]) -> float:
     losses = (None if run.report.get("error") else run.report.get("train_loss") for run in runs)
     return statistics.median(math.inf if loss is None or math.isnan(loss) else float(loss) for loss in losses)
+
+
+def _is_on_plateau(runs: Sequence[CellResult]) -> bool:
+    """Return whether the runs missed the target, and ended with about their first loss."""
+    first = [seen["loss"] for run in runs for seen in run.report["curve"][:1] if seen["loss"] is not None]
+    if not first or math.isfinite(median_seconds(runs)):
+        return False
+    return math.isclose(_median_loss(runs), statistics.median(first), rel_tol=MIN_PROGRESS)
 
 
 def searches(results: Iterable[CellResult]) -> list[Search]:
@@ -86,9 +99,9 @@ def rate_lines(results: Sequence[CellResult]) -> list[list[Entry]]:
 
 
 def unfinished_searches(results: Sequence[CellResult]) -> list[str]:
-    """Return a warning for each method whose best learning rate is at the edge of its grid."""
+    """Return a warning for each method whose search ended at the edge of its grid, or without a rate that trains the model."""
     cells = [search.runs[search.best][0].cell for search in searches(results) if search.untried is not None]
     return [
-        f"{cell.label} in scenario {cell.scenario}: the best learning rate is at the edge of the grid; start again from --lr {cell.lr:g}."
+        f"{cell.label} in scenario {cell.scenario}: the search for the learning rate did not finish; start again from --lr {cell.lr:g}."
         for cell in cells
     ]
