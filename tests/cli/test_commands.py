@@ -45,7 +45,7 @@ def test_plan_json_matches_reference_values(grapevine: Grapevine, tmp_path: Path
 def test_plan_prints_a_table_and_a_drawing(grapevine: Grapevine) -> None:
     done = grapevine("plan", "--topology", "torus", "--peers", "16", "--rounds", "10")
     assert done.code == 0, done.err
-    for word in ("torus, 16 peers, 32 edges", "rho", "rounds 0 .. 9", "█", "active at once"):
+    for word in ("torus, 16 peers, 32 edges, undirected", "rho", "rounds 0 .. 9", "█", "active at once"):
         assert word in done.out
 
 

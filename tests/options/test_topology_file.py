@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,8 @@ def test_matrices_of_numpy(file: Path, matrix: Matrix) -> None:
     for array in (matrix, np.asfortranarray(matrix, np.float32)):
         np.save(file, array)
         np.testing.assert_allclose(mixing(file.with_suffix(".npy")), matrix, atol=1e-6)
+        file.write_text(json.dumps(array.tolist()))
+        np.testing.assert_allclose(mixing(file), matrix, atol=1e-6)
         for fmt, delimiter, error in (("%.18e", " ", 1e-6), ("%g", ",", 1e-5), ("%8.3f", "\t", 2e-3)):
             np.savetxt(file, array, fmt, delimiter, header="W")
             np.testing.assert_allclose(mixing(file), matrix, atol=error)
@@ -83,6 +86,7 @@ def test_no_small_undirected_graph_is_ambiguous(file: Path) -> None:
         ("0 1  # uplink\r\n0 2\r\n1 2\r\n2 0", "directed-edges"),
         ("[[0, 1], [0, 2], [1, 2], [2, 0]]", "directed-edges"),
         ("0 1 1\n0 0 1\n1 0 0", "adjacency"),
+        ("3\n0 1\n0 2\n1 2\n2 0", "directed-edges"),
     ],
 )
 def test_labels_and_explicit_formats(file: Path, text: str, format: str) -> None:
@@ -104,6 +108,8 @@ def test_labels_and_explicit_formats(file: Path, text: str, format: str) -> None
         ("1 0\n0 1", "disconnected"),
         ("0 0 .1\n0 1 .2\n1 2 .2", "peer 0 sum to 0.3"),
         ("0 1 .1\n0 1 .2", "list it once"),
+        ("0 1 {'weight': 4}\n1 2 {'weight': 5}", "data=False"),
+        ("4\n0 1\n1 2", "line 1 has 1"),
         ("1 2\n2 3", "no edge has peer 0"),
         ("0 1 {}\n1 2 {'weight': 0.5}", "line 2: 3 numbers"),
         ("0 1 {'weight': 1/4}", "line 1: expected a weight"),
@@ -130,3 +136,18 @@ def test_built_in_algorithms_refuse_a_directed_graph(file: Path, algorithm: str)
     np.savetxt(file, PUSH)
     with pytest.raises(BAD_INPUT, match=f"is directed, but {algorithm} needs symmetric mixing"):
         make_schedule(validated({"algorithm": algorithm, "topology": str(file), "peers": 3}))
+
+
+@pytest.mark.parametrize("text", ["0 1\n1 2", "[[0, 1], [1, 2], [2, 0]]"])
+def test_gradient_push_does_not_guess_that_edges_are_undirected(file: Path, text: str) -> None:
+    file.write_text(text)
+    options = {"algorithm": "examples.gradient_push:GradientPush", "topology": str(file), "peers": 3}
+    with pytest.raises(BAD_INPUT, match="could be directed or undirected"):
+        make_schedule(validated(options))
+    make_schedule(validated(options | {"topology_options": "format=edges"}))
+    make_schedule(validated(options | {"algorithm": "dpsgd"}))
+
+
+def test_a_missing_file_is_not_taken_for_a_misspelled_topology() -> None:
+    with pytest.raises(BAD_INPUT, match="No such file"):
+        mixing(Path("missing.txt"))

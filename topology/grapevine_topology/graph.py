@@ -452,7 +452,12 @@ def build(
         check_num_peers(name, num_peers)
         options = RandomOptions(seed, degree, probability, radius)
         return Topology(name, num_peers, tuple(sorted(TOPOLOGIES[name](num_peers, options))))
-    if name.endswith(".json") or "/" in name or os.sep in name or Path(name).is_file():
+    if (
+        name.endswith((".json", ".txt", ".csv", ".npy", ".edgelist"))
+        or "/" in name
+        or os.sep in name
+        or Path(name).is_file()
+    ):
         return from_file(Path(name), num_peers)
     hint = suggest(name, (*TOPOLOGIES, *VARYING))
     raise TopologyError(f"--topology: unknown topology {name!r}; {hint} (or give an existing file, or module:Class)")

@@ -24,19 +24,32 @@ _PRECISION: Final = 1e-6
 _MAX_ROUNDING: Final = 0.02
 
 
-def from_table(name: str, table: Matrix, format: str | None = None) -> Topology | DirectedSchedule:
-    """Return the graph of a non-empty table. `format` is one of FORMATS. Raise TopologyError."""
+def is_matrix(table: Matrix) -> bool:
+    """Return whether a table is a square matrix, and not an edge list."""
+    # A small square table could be both, but a matrix has no entry above 1, and an edge list of three peers has one.
+    return bool(table.shape[0] == table.shape[1] and not (_has_ids(table) and table[:, :2].max() > 1))
+
+
+def _has_ids(table: Matrix) -> bool:
+    return table.shape[1] in (2, 3) and bool((table[:, :2] == table[:, :2].round()).all())
+
+
+def from_table(
+    name: str, table: Matrix, format: str | None = None, *, needs_direction: bool = False
+) -> Topology | DirectedSchedule:
+    """Return the graph of a non-empty table. `format` is one of FORMATS. Raise TopologyError.
+
+    With `needs_direction`, an asymmetric edge list needs a format even if it is valid only as an undirected graph.
+    """
     if not (is_valid := np.isfinite(table) & (table > -TOLERANCE)).all():
         i, j = np.argwhere(~is_valid)[0]
         raise TopologyError(
             f"{name}: entry [{i}, {j}] is {table[i, j]:g}; ids and weights must be finite and at least 0"
         )
     height, width = table.shape
-    has_ids = width in (2, 3) and bool((table[:, :2] % 1 == 0).all())
-    # A small square table could be both, but a matrix has no entry above 1, and an edge list of three peers has one.
-    is_list = format in EDGE_FORMATS if format else has_ids and (height != width or table[:, :2].max() > 1)
-    if is_list and has_ids:
-        return _from_list(name, table, format)
+    is_list = format in EDGE_FORMATS if format else not is_matrix(table)
+    if is_list and _has_ids(table):
+        return _from_list(name, table, format, needs_direction=needs_direction)
     if not is_list and height == width:
         return _from_matrix(name, np.where(table > TOLERANCE, table, 0.0), format)
     raise TopologyError(
@@ -45,16 +58,17 @@ def from_table(name: str, table: Matrix, format: str | None = None) -> Topology 
     )
 
 
-def _from_list(name: str, table: Matrix, format: str | None) -> Topology | DirectedSchedule:
+def _from_list(name: str, table: Matrix, format: str | None, *, needs_direction: bool) -> Topology | DirectedSchedule:
     edges: dict[Edge, float] = {}
     for row in table.tolist():
         edge, weight = (int(row[0]), int(row[1])), row[2] if len(row) == 3 else 1.0
         if edges.setdefault(edge, weight) != weight:
             raise TopologyError(f"{name}: edge {list(edge)} has the weights {edges[edge]} and {weight}; list it once")
     num_peers = count_peers(name, edges)
-    # networkx lists an undirected graph without any directed cycle, so such a file is never ambiguous.
+    # networkx lists an undirected graph without any directed cycle, so such a file has only one valid reading.
     has_reverse = any(i != j and (j, i) in edges for i, j in edges)
-    if format is None and not _is_symmetric(edges) and (has_reverse or not missing_path(num_peers, edges)):
+    may_be_directed = needs_direction or has_reverse or not missing_path(num_peers, edges)
+    if format is None and may_be_directed and not _is_symmetric(edges):
         raise TopologyError(
             f"{name}: the edges could be directed or undirected; add {_SET_FORMAT}directed-edges if the row `i j` means that only i "
             f"sends to j, or else {_SET_FORMAT}edges"
@@ -109,6 +123,11 @@ def _graph(name: str, num_peers: int, edges: Mapping[Edge, float], *, is_directe
     if set(edges.values()) != {1.0}:
         sent: list[list[float]] = [[] for _ in range(num_peers)]
         for edge, weight in links.items():
+            if weight > 1 + _PRECISION:
+                raise TopologyError(
+                    f"{name}: edge {list(edge)} has the weight {weight:g}, but mixing weights are at most 1; normalize them, or save "
+                    "the graph without weights, as networkx.write_edgelist(..., data=False) does"
+                )
             for peer in edge[:1] if is_directed else edge:
                 sent[peer].append(weight)
         kept = {i: weight for (i, j), weight in edges.items() if i == j}

@@ -66,6 +66,12 @@ def check_method(config: Config) -> None:
 
 def _conflicts(config: Config) -> Iterator[str]:
     kind, name, wire = configured_class(config), config.algorithm, wire_dtype(config)
+    if (
+        kind.supports_directed_topology
+        and config.topology not in (*TOPOLOGIES, *VARYING)
+        and not is_plug_in(config.topology)
+    ):
+        static_graph(config, config.peers, needs_direction=True)  # raises an error for an ambiguous file
     if _is_directed(config) and not kind.supports_directed_topology:
         yield (
             f"--topology: {config.topology} is directed, but {name} needs symmetric mixing; use an undirected graph, or a plug-in "

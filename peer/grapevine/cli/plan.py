@@ -58,7 +58,8 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
         return
     weights = "Metropolis" if topology.weights is None else "given"
     rows = {
-        "topology": f"{topology.name}, {facts['num_peers']} peers, {facts['num_edges']} edges, max degree {topology.max_degree}",
+        "topology": f"{topology.name}, {facts['num_peers']} peers, {facts['num_edges']} edges, undirected, "
+        f"max degree {topology.max_degree}",
         "spectral gap": f"{facts['spectral_gap']:.6f}  of the {weights} weights (D-PSGD)",
         "budget": f"{budget:g}  on average {facts['expected_matchings_per_round']:.3f} of {len(facts['matchings'])} matchings per round",
         "lambda2": f"{facts['lambda2']:.6f}  of the expected Laplacian",

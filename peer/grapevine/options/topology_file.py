@@ -20,7 +20,7 @@ from grapevine.system.text_file import NotText, TableRow, numbers, parse_table, 
 from grapevine_topology import TOPOLOGIES, Topology, TopologyError, build
 from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.graph import Matrix
-from grapevine_topology.tables import FORMATS, from_table
+from grapevine_topology.tables import FORMATS, from_table, is_matrix
 
 #: A line of `networkx.write_edgelist` with data: the two ids, the delimiter, and a Python dict.
 _WITH_DATA: Final = re.compile(r"([^{]*[^{\s,;|])([\s,;|]+)(\{.*\})\s*")
@@ -32,23 +32,26 @@ _COLUMNS: Final = {
 }
 
 
-def static_graph(config: Config, num_peers: int | None) -> Topology | DirectedSchedule:
+def static_graph(
+    config: Config, num_peers: int | None, *, needs_direction: bool = False
+) -> Topology | DirectedSchedule:
     """Return the graph of a built-in static topology or a file. Raise TopologyError or ConfigError.
 
     Args:
         num_peers: The expected number of peers. With None, a file may have any number.
+        needs_direction: Whether an asymmetric edge list needs a format, because the algorithm supports both kinds of graph.
     """
     name = config.topology
     if name not in TOPOLOGIES and os.path.isfile(name):
         format = _format(config.topology_options)
         try:
-            table = _read(Path(name), has_format=format is not None)
+            table = _read(Path(name), has_format=format is not None, needs_direction=needs_direction)
         except OSError as error:
             raise TopologyError(f"{name}: {error.strerror}") from None
         except NotText:
             raise TopologyError(f"{name}: unknown binary format; save the graph as plain text or as .npy") from None
         if table is not None:
-            graph = from_table(name, table, format)
+            graph = from_table(name, table, format, needs_direction=needs_direction)
             if num_peers not in (None, found := graph.num_peers):
                 raise TopologyError(f"{name}: the file has {found} peers, not {num_peers}; use --peers {found}")
             return graph
@@ -62,16 +65,25 @@ def _format(options: Sequence[str]) -> str | None:
     return texts.get("format")
 
 
-def _read(path: Path, *, has_format: bool) -> Matrix | None:
-    """Return the numbers in a file. Return None for JSON without a format, which is a list of undirected edges or matchings."""
+def _read(path: Path, *, has_format: bool, needs_direction: bool) -> Matrix | None:
+    """Return the numbers in a file. Return None for a JSON list of undirected edges or matchings, which `build` reads."""
     with path.open("rb") as file:
         start = file.read(4096)
     is_npy = start.startswith(np.lib.format.MAGIC_PREFIX)
     text = start.decode(json.detect_encoding(start), "replace")
     if not is_npy and path.suffix != ".json" and not text.lstrip().startswith(("[", "{")):
         return _read_text(path)
-    if not (is_npy or has_format):
+    if is_npy or has_format:
+        return _read_array(path, is_npy=is_npy)
+    try:
+        table = _read_array(path, is_npy=False)
+    except TopologyError:
         return None
+    has_fractions = bool((table != table.round()).any())  # otherwise, rows of two or three numbers are edges
+    return table if needs_direction or (is_matrix(table) and (has_fractions or len(table) > 3)) else None
+
+
+def _read_array(path: Path, *, is_npy: bool) -> Matrix:
     try:
         # Mapping the file checks its size, before a damaged header can allocate memory.
         array = np.load(path, "r", allow_pickle=False) if is_npy else np.array(json.loads(path.read_bytes()))
@@ -84,6 +96,8 @@ def _read(path: Path, *, has_format: bool) -> Matrix | None:
 
 def _read_text(path: Path) -> Matrix:
     rows = parse_table([(number, _without_data(path, number, line)) for number, line in read_lines(path)])
+    if rows and rows[0].cells == [str(len({cell for row in rows[1:] for cell in row.cells[:2]}))]:
+        del rows[0]  # the number of peers, above their edges
     rows = _without_labels(path, rows)
     values = numbers([cell for row in rows for cell in row.cells])
     for (line, cell), value in zip(((line, cell) for line, cells in rows for cell in cells), values, strict=True):
@@ -118,7 +132,10 @@ def _without_labels(path: Path, rows: list[TableRow]) -> list[TableRow]:
     """Remove titles, and the names of rows and columns. Named columns are put into the standard order."""
     titles, body = split_header(rows, len(rows))
     if not body:
-        raise TopologyError(f"{path}: found no numbers; write a matrix, or edges between the peer ids 0, 1, 2, ...")
+        raise TopologyError(
+            f"{path}: found no numbers; write a matrix, or edges between the peer ids 0, 1, 2, ... "
+            "(see networkx.convert_node_labels_to_integers)"
+        )
     width = max(len(row.cells) for row in body)
     for line, cells in titles:
         roles = [_COLUMNS.get(cell.lower()) for cell in cells]
