@@ -53,6 +53,15 @@ def test_files_are_read_in_place_and_damage_is_reported(tmp_path: Path, folder: 
         load_task("fashion-mnist")
 
 
+def test_an_empty_folder_and_another_dataset_are_reported(tmp_path: Path) -> None:
+    with pytest.raises(TaskError, match=f"is not in .*; set {DATA_VARIABLE}"):
+        read_fashion_mnist(train=False)
+    (tmp_path / "t10k-images-idx3-ubyte").write_bytes(bytes(16 + 10_000 * 784))
+    (tmp_path / "t10k-labels-idx1-ubyte").write_bytes(bytes(8 + 10_000))
+    with pytest.raises(TaskError, match="another dataset"):
+        read_fashion_mnist(train=False)
+
+
 @pytest.mark.parametrize("name", ["fashion-mnist", "cifar10"])
 def test_the_error_without_torchvision_names_the_extra(name: str) -> None:
     with pytest.raises(TaskError, match=r"grapevine-train\[vision\]"):

@@ -28,6 +28,8 @@ from grapevine.options.sources import DATA_VARIABLE
 from grapevine.training.task import TaskError
 
 DEBIAN_FOLDER: Final = Path("/usr/share/datasets/fashion-mnist")
+#: The first labels of Fashion-MNIST's training and test set, by size. MNIST and KMNIST have the same file names and sizes.
+_FIRST_LABELS: Final = {60_000: [9, 0, 0, 3, 0, 2, 7, 2], 10_000: [9, 2, 1, 1, 6, 1, 4, 6]}
 #: A download fails after this many seconds without data.
 STALL_SECONDS: Final = 60.0
 #: How long a process waits for the download of another one.
@@ -44,15 +46,19 @@ def data_folder() -> Path:
 def read_fashion_mnist(*, train: bool) -> tuple[Tensor, Tensor]:
     """Return the images, uint8 [N, 1, 28, 28], and the labels, int64 [N]. Raise TaskError."""
     root, part = data_folder(), "train" if train else "t10k"
-    folders = [root / "FashionMNIST" / "raw", root, root / DEBIAN_FOLDER.name]
+    folders = [root / "FashionMNIST" / "raw", root / DEBIAN_FOLDER.name, root]
     if not os.environ.get(DATA_VARIABLE):
         folders.append(DEBIAN_FOLDER)
     folder = next((each for each in folders if any(each.glob("*-images-idx3-ubyte*"))), None)
     if folder is None:
-        _download(_dataset_class("FashionMNIST", f"downloading Fashion-MNIST to {root}"), root / "FashionMNIST")
+        purpose = f"Fashion-MNIST is not in {root}; set {DATA_VARIABLE} to its folder. Downloading it"
+        _download(_dataset_class("FashionMNIST", purpose), root / "FashionMNIST")
         folder = folders[0]
     images = _read_idx(folder / f"{part}-images-idx3-ubyte", (-1, 28, 28))
-    return images.unsqueeze(1), _read_idx(folder / f"{part}-labels-idx1-ubyte", (len(images),)).long()
+    labels = _read_idx(folder / f"{part}-labels-idx1-ubyte", (len(images),)).long()
+    if (first := _FIRST_LABELS.get(len(labels))) and labels[: len(first)].tolist() != first:
+        raise TaskError(f"{folder} has another dataset, such as MNIST; set {DATA_VARIABLE} to Fashion-MNIST's folder.")
+    return images.unsqueeze(1), labels
 
 
 def read_cifar(classes: int, *, train: bool) -> tuple[Tensor, Tensor]:
