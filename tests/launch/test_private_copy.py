@@ -272,6 +272,27 @@ def test_a_machine_takes_over_from_a_silent_one_during_the_run(
     assert (os.listdir(), read(home)) == (["last"], {"last": "5"})
 
 
+def test_a_foreign_write_just_after_publishing_is_replaced(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "copy").mkdir()
+    private_copy.save_start([], tmp_path / "start")
+    copy = private_copy.PrivateCopy(tmp_path / "copy", tmp_path / "start")
+    assert copy.cwd is not None
+    write(copy.cwd, {"last": "own"})
+
+    def replace(source: Path, target: Path) -> None:
+        os.replace(source, target)
+        target.write_text("foreign")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "replace", replace)
+        copy.publish((), has_ended=True)
+    assert read(home) == {"last": "foreign"}
+    copy.publish((), has_ended=True)
+    assert read(home) == {"last": "own"}
+
+
 def test_a_machine_that_fails_behind_the_first_one_replaces_nothing(start: Start, home: Path) -> None:
     first, late = start(), start()
     first.train(9, last="9")

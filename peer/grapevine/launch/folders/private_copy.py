@@ -211,27 +211,29 @@ class PrivateCopy:
             is_ready = (has_ended or before.get(path) == version) and str(target) not in unsaved
             if is_ready and self._published.get(path) != (version, _version(target)):
                 with suppress(FileNotFoundError):  # the process has just deleted it
-                    self._replace(path, target)
-                    self._published[path] = version, _version(target)
+                    self._published[path] = version, self._replace(path, target)
 
-    def _replace(self, path: Path, target: Path) -> None:
+    def _replace(self, path: Path, target: Path) -> Version | None:
+        """Replace the target, and return the version that was written. Another process may have changed it since."""
         if path.is_dir() and not path.is_symlink():
             target.mkdir(parents=True, exist_ok=True)
-            return
+            return _version(target)
         target.parent.mkdir(parents=True, exist_ok=True)
         new = target.with_name(f".{PREFIX}{os.urandom(8).hex()}")
         try:
             if not path.is_symlink():
                 shutil.copy2(path, new)
             elif (link := os.readlink(path)) in self._links:  # the process has renamed a file that it has no copy of
-                return
+                return _version(target)
             else:
                 new.symlink_to(link.removeprefix(str(self._tree)))
             for end in JOURNALS:
                 if not os.path.lexists(f"{path}{end}"):
                     with suppress(OSError):
                         os.unlink(f"{target}{end}")
+            version = _version(new)
             new.replace(target)
+            return version
         finally:
             new.unlink(missing_ok=True)
 
