@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 from typing import Any
 
 import pytest
@@ -74,3 +75,16 @@ def test_a_machine_announces_an_address_that_other_machines_reach(monkeypatch: p
     assert own_host("127.0.0.1:7000", "trainbox:7000", "nowhere:7000", "other:7000") == "10.0.0.1"
     assert own_host("127.0.0.1:7000", "trainbox:7000") == "127.0.1.1"
     assert own_host("v6:7000", "other:7000") == "[fd00::1]"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reserve a port")
+def test_a_free_port_is_kept_for_its_server() -> None:
+    """Without a reservation, about 14 of these other servers would get one of the ports."""
+    ports = {int(free_address().rpartition(":")[2]) for _ in range(10)}
+    for _ in range(10_000):
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            assert other.getsockname()[1] not in ports
+    for port in ports:
+        assert can_listen(f"127.0.0.1:{port}")
+        with socket.create_server(("127.0.0.1", port)):
+            assert not can_listen(f"127.0.0.1:{port}")

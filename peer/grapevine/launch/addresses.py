@@ -6,6 +6,7 @@ import errno
 import ipaddress
 import os
 import socket
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -26,10 +27,18 @@ def check_address(address: str, option: str = "") -> None:
 
 
 def free_address() -> str:
-    """Return a local address with a free port."""
+    """Return a local address with a free port, for a server that starts later.
+
+    On Linux, a socket that never listens holds the port until this process exits. The system then assigns it to no other socket, but a
+    server can still bind it with SO_REUSEADDR, as gRPC and torch do. Other systems do not allow this second bind.
+    """
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+        port = probe.getsockname()[1]
+        if sys.platform == "linux":
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.detach()
+    return f"127.0.0.1:{port}"
 
 
 def can_listen(address: str) -> bool:
