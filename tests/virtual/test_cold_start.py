@@ -104,3 +104,24 @@ def test_a_newer_checkpoint_that_appears_later_is_kept_and_reported(
     aside = folder / f"peer-{PEERS - 1}-old-1"
     assert (aside / newest.name).read_bytes() == (checkpoints / f"peer-{PEERS - 1}" / newest.name).read_bytes()
     assert f"had checkpoints that are newer than this run's initial state; they were moved to {aside}" in caplog.text
+
+
+def test_a_restart_before_the_first_round_reports_no_lost_model(caplog: pytest.LogCaptureFixture) -> None:
+    async def restart_early() -> None:
+        network, options = MemoryNetwork(), config(peers=3, topology="ring", max_rounds=3)
+        waiting, stopped = (Peer(options, i, network.transport_of) for i in (0, 1))
+
+        async def addresses(bound: BoundPorts) -> Mapping[int, str]:
+            return {i: network.address(i) for i in range(3)}
+
+        first, second = (asyncio.create_task(peer.run(addresses)) for peer in (waiting, stopped))
+        await asyncio.sleep(2)
+        stopped.request_stop("a restart")
+        await second
+        await stopped.close()
+        later = [Peer(options, i, network.transport_of) for i in (1, 2)]
+        await asyncio.gather(first, *(peer.run(addresses) for peer in later))
+        assert [peer.runner.totals.rounds for peer in (waiting, *later)] == [3, 3, 3]
+
+    run_peers(lambda loop: restart_early())
+    assert "none has the model" not in caplog.text

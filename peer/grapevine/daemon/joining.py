@@ -112,7 +112,7 @@ class Joining:
         if not self.begins and (self._is_alone or self._is_deserted()):
             raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: all members of the run left before this peer could join")
         if (earlier := coordination.members.rival) is not None:
-            self._state_lost |= earlier.state >= State.TRAINING
+            self._state_lost |= earlier.state is State.TRAINING or earlier.round > 0
             await self.resolve_slot_conflict()
             if coordination.members.rival is not None:
                 self._check_time()
