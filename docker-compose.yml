@@ -53,7 +53,7 @@ x-peer: &peer
   # Only on loopback. Each peer gets one port of the range, and another one after a restart.
   ports: ["127.0.0.1:${PEER_PORTS:-7000-7063}:7000"]
   healthcheck: &health
-    test: [CMD, python, -I, -S, /opt/grapevine/docker/health.py, "127.0.0.1:9100"]
+    test: [CMD, python, -I, -S, /opt/grapevine/docker/health.py, "127.0.0.1:9100", /readyz] # `up --wait` waits until all peers train
     interval: 10s
     timeout: 5s
     retries: 3

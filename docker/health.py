@@ -1,6 +1,7 @@
 """The health check of the container: exit with code 0 if the event loop of a peer answers an HTTP request, otherwise with code 1.
 
-    python -I -S health.py HOST:PORT      the address of the peer's --metrics-port; HOST is an IPv4 address
+    python -I -S health.py HOST:PORT            the address of the peer's --metrics-port; HOST is an IPv4 address
+    python -I -S health.py HOST:PORT /readyz    the peer must also be training
 
 The container runs this program every few seconds while it trains. So the program imports almost nothing.
 """
@@ -11,10 +12,9 @@ import _socket  # importing `socket` takes twice as long as starting Python
 import sys
 
 SECONDS = 4.0  # the time limit for each step
-REQUEST = b"GET /healthz HTTP/1.0\r\n\r\n"
 
 
-def check(host: str, port: int, seconds: float = SECONDS) -> str:
+def check(host: str, port: int, seconds: float = SECONDS, path: str = "/healthz") -> str:
     """Probe a peer's web server, with a timeout of `seconds` per socket operation.
 
     Returns:
@@ -24,7 +24,7 @@ def check(host: str, port: int, seconds: float = SECONDS) -> str:
     try:
         connection.settimeout(seconds)
         connection.connect((host, port))
-        connection.sendall(REQUEST)
+        connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
         status = connection.recv(64).split(b" ")
     except TimeoutError:
         return f"did not answer within {seconds:g} s"
@@ -32,12 +32,14 @@ def check(host: str, port: int, seconds: float = SECONDS) -> str:
         return f"can't be reached: {error.strerror or error}"
     finally:
         connection.close()
+    if status[1:2] == [b"503"]:
+        return "is not ready"
     return "" if status[1:2] == [b"200"] else "is not the metrics port of a peer"
 
 
 if __name__ == "__main__":
     address = sys.argv[1]
-    problem = check(address.rpartition(":")[0], int(address.rpartition(":")[2]))
+    problem = check(address.rpartition(":")[0], int(address.rpartition(":")[2]), SECONDS, *sys.argv[2:])
     if problem:
         print(f"{address} {problem}", file=sys.stderr)
         sys.exit(1)

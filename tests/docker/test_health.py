@@ -8,19 +8,35 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from docker.health import check
-from tests.monitoring.web.rig import running_server
+from grapevine.members.records import State
+from tests.monitoring.web.rig import make_monitor, running_server
 
 SCRIPT = Path(__file__).parents[2] / "docker" / "health.py"
+
+
+def run(port: int, *path: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-I", "-S", str(SCRIPT), f"127.0.0.1:{port}", *path]
+    return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+
+
+@pytest.mark.parametrize("state", State)
+async def test_a_peer_is_ready_only_while_it_trains(state: State) -> None:
+    monitor = make_monitor()
+    assert monitor._coordination is not None
+    monitor._coordination.announce(state, monitor.now())
+    async with running_server(monitor, host="0.0.0.0", tokens=("secret",)) as server:
+        assert (await asyncio.to_thread(run, server.port)).returncode == 0
+        ready = await asyncio.to_thread(run, server.port, "/readyz")
+    expected = (0, "") if state is State.TRAINING else (1, f"127.0.0.1:{server.port} is not ready\n")
+    assert (ready.returncode, ready.stderr) == expected
 
 
 async def test_the_script_reports_whether_a_peer_runs() -> None:
     """The script must work as in the image, where it runs often and must start fast: without installed packages and environment variables.
     It also has no token for the web page."""
-
-    def run(port: int) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-I", "-S", str(SCRIPT), f"127.0.0.1:{port}"]
-        return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
 
     async with running_server(host="0.0.0.0", tokens=("secret",)) as server:
         healthy = await asyncio.to_thread(run, server.port)

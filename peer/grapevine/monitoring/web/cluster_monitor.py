@@ -18,7 +18,7 @@ from grapevine.assembly.parts import in_effect
 from grapevine.members.digest import NUMBERS, Digest, publish_every
 from grapevine.members.findings import finding_of
 from grapevine.members.links import LinkStatus, Pair, by_pair
-from grapevine.members.records import Held, NewRecord
+from grapevine.members.records import Held, NewRecord, State
 from grapevine.members.script_status import ScriptStatus, recomputed_samples, representative
 from grapevine.members.watchers import EXPIRES_AFTER, RENEW_AFTER
 from grapevine.monitoring.report.event_log import Event, EventLog
@@ -127,6 +127,10 @@ class ClusterMonitor:
     @property
     def num_peers(self) -> int:
         return self._first_peers if self._coordination is None else self._coordination.members.num_slots
+
+    @property
+    def is_training(self) -> bool:
+        return self._coordination is not None and self._coordination.members.own.state is State.TRAINING
 
     def start(self, coordination: Coordination) -> None:
         """Start to publish the statistics of this peer regularly."""

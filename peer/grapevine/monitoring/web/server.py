@@ -183,6 +183,7 @@ class WebServer:
         app.on_response_prepare.append(self._on_response)
         app.router.add_get("/", self._page)
         app.router.add_get("/healthz", self._health)
+        app.router.add_get("/readyz", self._readiness)
         app.router.add_get("/metrics", self._export)
         app.router.add_get("/state", self._state)
         app.router.add_get("/events", self._events, allow_head=False)
@@ -195,13 +196,17 @@ class WebServer:
     @web.middleware
     async def _respond(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         with cast(Connection, request.protocol).responding():
-            refusal = None if request.path == "/healthz" else self._access.refusal(request)
+            refusal = None if request.path in ("/healthz", "/readyz") else self._access.refusal(request)
             return await handler(request) if refusal is None else refusal
 
     async def _health(self, request: web.Request) -> web.Response:
         """Return "ok", which shows that the event loop of the peer runs. A client needs no token for this path, so the response has no data
         of the run."""
         return text_response(200, "ok")
+
+    async def _readiness(self, request: web.Request) -> web.Response:
+        """Return "ok" while the peer trains. This path needs no token either."""
+        return text_response(200, "ok") if self._monitor.is_training else text_response(503, "not training")
 
     async def _page(self, request: web.Request) -> web.Response:
         page = load_page()
