@@ -17,7 +17,6 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -70,10 +69,19 @@ class Overlay(FilePolicy):
 
     def all_entries(self) -> Iterator[tuple[Path, Path]]:
         """Yield each place and its entry, except for the references that are where they began."""
-        for entry in islice(disk.tree(self.root), 1, None):
+        return self._entries_in(self.root, os.sep)
+
+    def _entries_in(self, folder: Path, outside: str) -> Iterator[tuple[Path, Path]]:
+        for name in disk.names_in(folder) if disk.is_folder(folder) else ():
+            # Most entries are unchanged links to the contents of parent folders. Skip them without pathlib, which is much slower.
+            with suppress(OSError):
+                if name == "__pycache__" or os.readlink(f"{folder}/{name}") == LINK_MARK + os.path.join(outside, name):
+                    continue
+            entry = folder / name
             place, source = self.outside(entry), source_of(entry)
-            if "__pycache__" not in entry.parts and source != place and (source is None or source != original(place)):
+            if source != place and (source is None or source != original(place)):
                 yield place, entry
+            yield from self._entries_in(entry, str(place))
 
     def stored(self, place: Path) -> Path:
         """Return where the contents of a place are stored now."""
