@@ -18,7 +18,7 @@ import pytest
 import torch
 
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.file_access import history, journal, replay, survey
+from grapevine.script.file_access import history, journal, replay, scratch, survey
 from grapevine.script.file_access.policy import paused
 from tests.script.file_access.peers import Peer, contents
 
@@ -375,3 +375,28 @@ def test_a_journal_of_version_0_3_is_read() -> None:
             peer.files.expect({"began at": time.time() - 100})
             resume(peer, lambda step: save_natively("last.pt" if step > 1 else "best.pt", str(step)), last)
         assert [Path(name).read_text() for name in ("best.pt", "last.pt")] == ["\0valid", f"\0{last}"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems keep all overlays")
+def test_a_peer_that_often_falls_behind_keeps_only_few_overlays(tmp_path: Path) -> None:
+    """Two child processes start in replays, and write after them. One exits early, and the other one outlives all replays."""
+    Path("input").write_text("data")
+    children, kept_paths = [], []
+    with Peer() as peer:
+        peer.step()
+        for number in range(scratch.MAX_RETIRED + 3):
+            peer.start_fast_forward()
+            kept_paths.append(Path("input").absolute())
+            if number < 2:
+                command = ["sh", "-c", f"read x; cp input child-{number}"]
+                children.append(peer.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE)))
+            peer.step(catches_up=True)
+            if number == 1:
+                children[1].communicate()
+        with paused():
+            overlays = [each for each in peer.temporary.glob("*/*/*/retired") if not each.is_symlink()]
+        assert 0 < len(overlays) <= scratch.MAX_RETIRED
+        assert {each.read_text() for each in kept_paths} == {"data"}
+        children[0].communicate()
+        peer.finish()
+    assert contents(tmp_path) == dict.fromkeys(("input", "child-0", "child-1"), b"data")

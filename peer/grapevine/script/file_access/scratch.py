@@ -9,7 +9,7 @@ import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from zlib import crc32
 
 from grapevine.script.file_access import disk, overlay
@@ -17,9 +17,12 @@ from grapevine.script.file_access.paths import is_inside
 from grapevine.script.file_access.policy import paused
 from grapevine.system.mirror import PREFIX, TREE, from_mirror, in_mirror
 
+#: With more retired overlays than this, the unused ones are deleted. A peer that often falls behind makes one each time.
+MAX_RETIRED: Final = 4
+
 
 class Scratch:
-    """Provides the folders for overlays. They last until the process exits, because the script may keep paths into them.
+    """Provides the folders for overlays. Paths into them stay valid until the process exits, because the script may keep them.
 
     Args:
         temporary: The command's temporary folder.
@@ -31,7 +34,7 @@ class Scratch:
         self._folder: Path | None = None
         self._prefix = ".grapevine-replay-"
         self._roots: list[Path] = []
-        self._working_folders: dict[Path, Path] = {}  # those of retired overlays, with their originals
+        self._retired: dict[Path, Path] = {}  # retired overlays, with the originals of their working folders
 
     def take_over(self, command: str) -> None:
         """Delete what a killed process of the same command has left in the working folder."""
@@ -63,7 +66,9 @@ class Scratch:
         self.has_retired, retired, here = True, published.dissolve(), Path.cwd()
         if not overlay.CAN_LINK or not disk.is_folder(folder := in_mirror(retired, here)):
             return
-        self._working_folders[folder] = here
+        if len(self._retired) >= MAX_RETIRED:
+            self._delete_unused()
+        self._retired[retired] = here
         for name in {*disk.names_in(folder), *disk.names_in(here)}:
             with suppress(OSError):
                 if not os.path.lexists(folder / name):
@@ -75,10 +80,34 @@ class Scratch:
 
     def collect(self) -> None:
         """Publish what such child processes have added to their working folder."""
-        for folder, here in self._working_folders.items():
-            for entry in filter(disk.is_file, disk.tree(folder)):
-                if disk.modification_time(entry) > disk.modification_time(place := here / entry.relative_to(folder)):
-                    disk.put(entry, place, may_link=True)
+        for retired, here in self._retired.items():
+            _collect(retired, here)
+
+    def _delete_unused(self) -> None:
+        """Delete the retired overlays in which no process runs. Keep all if the system does not show that."""
+        if not (used := _working_folders()):
+            return
+        for retired in [*self._retired]:
+            if not any(is_inside(each, retired) for each in used):
+                _collect(retired, self._retired.pop(retired))
+                shutil.rmtree(retired, ignore_errors=True)
+                with suppress(FileExistsError):
+                    retired.symlink_to(os.sep)
+
+
+def _collect(retired: Path, here: Path) -> None:
+    for entry in filter(disk.is_file, disk.tree(in_mirror(retired, here))):
+        if disk.modification_time(entry) > disk.modification_time(place := from_mirror(retired, entry)):
+            disk.put(entry, place, may_link=True)
+
+
+def _working_folders() -> set[Path]:
+    """Return the working folders of the user's processes. The result is empty on systems other than Linux."""
+    found = set()
+    for pid in filter(str.isdecimal, disk.names_in(Path("/proc"))):
+        with suppress(OSError):
+            found.add(Path(os.readlink(f"/proc/{pid}/cwd")))
+    return found
 
 
 def _is_same_mount(first: Path, second: Path) -> bool:
