@@ -227,7 +227,8 @@ class Config(BaseModel):
     max_samples: int | None = Field(
         None,
         ge=1,
-        description="Stop when the cluster has trained on this many samples. The learning-rate schedule of a task can use this number",
+        description="Stop when the cluster has trained on this many samples. Gossip in rounds counts a partial batch as a full one. "
+        "The learning-rate schedule of a task can use this number",
     )
     max_seconds: float | None = Field(None, gt=0, description="Stop after this many seconds of training")
     eval_every: float = Field(0.25, gt=0, description="Seconds between two evaluations of the mean model")
