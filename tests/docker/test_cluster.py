@@ -179,6 +179,7 @@ def test_peers_share_batches_again_after_they_restarted_one_by_one(project: Proj
     """All three peers are restarted, one after the other: two regularly, and the third one is killed. After each restart, all peers must
     train, and at the end each must take part in the steps."""
     project.environment["GRAPEVINE_PEERS"] = "3"
+    project.environment["GRAPEVINE_STRAGGLER"] = "0=1x"  # a straggler may get no shard
     project.up()
     project.wait_for_rounds(0, 1, 2)
     for peer, actions in enumerate((["restart"], ["restart"], ["kill", "start"])):
