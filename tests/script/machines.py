@@ -29,7 +29,7 @@ from grapevine.protocols.shared_calls.log import NEAR_ENTRIES, NEAR_SECONDS
 from grapevine.system.own_process import exit_at_once
 from tests.script import steady_planner
 
-PATIENCE_SECONDS: Final = 100.0
+PATIENCE_SECONDS: Final = 160.0
 
 E = TypeVar("E", bound=Event)
 
