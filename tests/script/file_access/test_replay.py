@@ -378,7 +378,8 @@ def test_a_journal_of_version_0_3_is_read() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems keep all overlays")
-def test_a_peer_that_often_falls_behind_keeps_only_few_overlays(tmp_path: Path) -> None:
+@pytest.mark.parametrize("script", ["read x; cp input $0", "exec 3<.; cd /; read x; cp /dev/fd/3/input /dev/fd/3/$0"])
+def test_a_peer_that_often_falls_behind_keeps_only_few_overlays(script: str, tmp_path: Path) -> None:
     """Two child processes start in replays, and write after them. One exits early, and the other one outlives all replays."""
     Path("input").write_text("data")
     children, kept_paths = [], []
@@ -388,7 +389,7 @@ def test_a_peer_that_often_falls_behind_keeps_only_few_overlays(tmp_path: Path) 
             peer.start_fast_forward()
             kept_paths.append(Path("input").absolute())
             if number < 2:
-                command = ["sh", "-c", f"read x; cp input child-{number}"]
+                command = ["sh", "-c", script, f"child-{number}"]
                 children.append(peer.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE)))
             peer.step(catches_up=True)
             if number == 1:

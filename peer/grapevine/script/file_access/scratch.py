@@ -84,14 +84,15 @@ class Scratch:
             _collect(retired, here)
 
     def _delete_unused(self) -> None:
-        """Delete the retired overlays in which no process runs. Keep all if the system does not show that."""
-        if not (used := _working_folders()):
+        """Delete the retired overlays that no process uses. Keep all if the system does not show that."""
+        if not (used := _paths_in_use()):
             return
-        for retired in [*self._retired]:
-            if not any(is_inside(each, retired) for each in used):
-                _collect(retired, self._retired.pop(retired))
-                shutil.rmtree(retired, ignore_errors=True)
-                with suppress(FileExistsError):
+        for retired, here in [*self._retired.items()]:
+            if not any(each.startswith(str(retired)) for each in used):
+                with suppress(OSError):  # the training continues, and `collect` tries again at its end
+                    _collect(retired, here)
+                    del self._retired[retired]
+                    shutil.rmtree(retired)
                     retired.symlink_to(os.sep)
 
 
@@ -101,12 +102,13 @@ def _collect(retired: Path, here: Path) -> None:
             disk.put(entry, place, may_link=True)
 
 
-def _working_folders() -> set[Path]:
-    """Return the working folders of the user's processes. The result is empty on systems other than Linux."""
+def _paths_in_use() -> set[str]:
+    """Return the working folders and open files of the user's processes. The result is empty on systems other than Linux."""
     found = set()
     for pid in filter(str.isdecimal, disk.names_in(Path("/proc"))):
-        with suppress(OSError):
-            found.add(Path(os.readlink(f"/proc/{pid}/cwd")))
+        for link in ("cwd", *(f"fd/{each}" for each in disk.names_in(Path("/proc", pid, "fd")))):
+            with suppress(OSError):
+                found.add(os.readlink(f"/proc/{pid}/{link}"))
     return found
 
 
