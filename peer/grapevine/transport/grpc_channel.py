@@ -136,6 +136,7 @@ def listen_error(address: str) -> OSError:
     try:
         family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as gRPC does
             probe.bind(target)
     except socket.gaierror:
         return OSError(errno.EADDRNOTAVAIL, f"there is no host {host}")
