@@ -205,6 +205,22 @@ def test_the_first_machine_writes_and_the_others_wait_for_it(start: Start, home:
     assert (os.listdir(), read(home)) == (["log"], {"log": "12"})
 
 
+def test_a_machine_leaves_while_another_one_deletes_the_queue(start: Start, home: Path) -> None:
+    def scan_deleted(path: str) -> object:
+        patch.undo()
+        shutil.rmtree(queue)
+        return os.scandir(path)
+
+    machine = start()
+    machine.train(1, log="1")
+    assert machine.finish(has_succeeded=True)
+    (queue,) = home.glob(f"{shared_folder.QUEUE}*")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "scandir", scan_deleted)
+        machine.close()
+    assert os.listdir() == ["log"]
+
+
 def test_a_writer_learns_when_all_peers_that_trained_wait_for_it(
     start: Start, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -106,7 +106,7 @@ class SharedFolder:
         if is_stopped():
             return
         archive = self._path(self._number).with_suffix(".tar")
-        for older in self._folder.glob("*.tar"):
+        for older in self._files("*.tar"):
             older.unlink(missing_ok=True)
         _delete_abandoned(self._folder)
         try:
@@ -211,7 +211,13 @@ class SharedFolder:
         return alive
 
     def _numbers(self) -> list[int]:
-        return [int(path.name) for path in self._folder.glob("*") if path.name.isdecimal()]
+        return [int(path.name) for path in self._files("*") if path.name.isdecimal()]
+
+    def _files(self, pattern: str) -> list[Path]:
+        try:
+            return [*self._folder.glob(pattern)]
+        except FileNotFoundError:  # another peer has just deleted the queue
+            return []
 
     def _path(self, number: int) -> Path:
         return self._folder / str(number)
