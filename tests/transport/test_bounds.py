@@ -64,10 +64,14 @@ async def test_cancelled_exchanges_release_their_memory(rig: Rig, cancelled_by: 
     a, b = await rig.pair()
     outbox, inbox = torch.ones(SIZE), torch.ones(SIZE)
     resident_at: list[int] = []
+    atomic = cancelled_by == "reader"  # otherwise the writer could finish before it learns of the cancellation
     for k in range(4 * AHEAD):
-        writing = a.open(1, K(k, 0), outbox, None, atomic=False)
-        reading = b.open(0, K(k, 0), None, inbox, atomic=False)
-        await b.recorder.until(lambda k=k: b.recorder.first_frames[-1:] == [(0, k)])  # type: ignore[misc]
+        writing = a.open(1, K(k, 0), outbox, None, atomic=atomic)
+        reading = b.open(0, K(k, 0), None, inbox, atomic=atomic)
+        inbox[0] = 0
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            while not inbox[0]:  # no event reports a single frame
+                await asyncio.sleep(0)
         cancelled, other = (writing, reading) if cancelled_by == "writer" else (reading, writing)
         cancelled.cancel()
         assert (await outcome_of(cancelled)).lost is LossReason.DEADLINE

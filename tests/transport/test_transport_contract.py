@@ -15,7 +15,7 @@ import torch
 from grpc.aio import StreamStreamCall
 
 from grapevine.members.records import Closed
-from grapevine.transport.base import ExchangeKey, LossReason
+from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason
 from grapevine.transport.grpc_stream import GrpcStream
 from grapevine.wire import gossip_pb2 as wire
 from tests.transport.memory import MemoryStream
@@ -268,26 +268,31 @@ async def test_an_exchange_can_be_cancelled_in_the_middle_of_a_vector(rig: Rig) 
     assert torch.equal(at_b, x)
 
 
+async def exchange_with_one_vote(rig: Rig, inbox: torch.Tensor) -> tuple[ExchangeHandle, ExchangeHandle]:
+    """Return both handles when peer 0 has received three ones and voted. Peer 1 cannot vote until peer 0 replies."""
+    a, b = await rig.pair()
+    is_received = asyncio.Event()
+    there = b.open(0, K(0, 0), torch.ones(3), torch.empty(3))
+    here = a.transport.exchange(1, K(0, 0), None, inbox, atomic=True, on_received=is_received.set)
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        await is_received.wait()
+    return here, there
+
+
 async def test_cancelling_after_the_vote_waits_for_the_vote_of_the_other_peer(rig: Rig) -> None:
     rig.grace_seconds = PATIENCE_SECONDS
-    a, b = await rig.pair()
-    at_a = torch.empty(3)
-    # Peer 1 confirms the exchange only when it has received 12 MB.
-    there = b.open(0, K(0, 0), torch.ones(3), torch.empty(BIG))
-    here = a.open(1, K(0, 0), torch.ones(BIG), at_a)
-    await a.recorder.until(lambda: bool(a.recorder.first_frames))
+    at_a = torch.zeros(3)
+    here, there = await exchange_with_one_vote(rig, at_a)
     here.cancel()
     assert not here.outcome.done()
+    here.reply(torch.ones(3))
     assert await loss_reasons(here, there) == [None, None]
     assert torch.equal(at_a, torch.ones(3))
 
 
 async def test_a_cancelled_exchange_waits_for_a_vote_only_during_the_grace_period(rig: Rig) -> None:
     rig.grace_seconds = 0.05
-    a, b = await rig.pair()
-    there = b.open(0, K(0, 0), torch.ones(3), torch.empty(3))
-    here = a.open(1, K(0, 0), None, torch.empty(3))
-    await a.recorder.until(lambda: bool(a.recorder.first_frames))
+    here, there = await exchange_with_one_vote(rig, torch.empty(3))
     here.cancel()
     assert not here.outcome.done()
     assert await loss_reasons(here, there) == [LossReason.DEADLINE, LossReason.DECLINED]
