@@ -53,7 +53,7 @@ def test_matrices_of_numpy(file: Path, matrix: Matrix) -> None:
 @pytest.mark.parametrize("write", EDGE_WRITERS)
 def test_weighted_edges_of_networkx(file: Path, write: Any) -> None:
     edges: Any = [(2, 1, {"weight": np.float64(0.25), "note": "a, {b} # c"}), (1, 0, {"weight": 0.5})]
-    write(nx.Graph(edges), file)
+    write(nx.from_edgelist(edges), file)
     assert mixing(file)[1].tolist() == [0.5, 0.25, 0.25]
     write(nx.from_numpy_array(PATH), file)
     np.testing.assert_allclose(mixing(file), PATH)
@@ -67,7 +67,7 @@ def test_no_small_undirected_graph_is_ambiguous(file: Path) -> None:
     for graph in filter(nx.is_connected, map(nx.graph_atlas, range(3, 53))):
         expected = metropolis(Topology("", len(graph), tuple(sorted(graph.edges)))).weights
         adjacency = nx.to_numpy_array(graph)
-        for form in (nx.Graph([*graph.edges][::-1]), graph.to_directed(), nx.from_numpy_array(adjacency)):
+        for form in (nx.from_edgelist([*graph.edges][::-1]), graph.to_directed(), nx.from_numpy_array(adjacency)):
             for data in (True, False):
                 nx.write_edgelist(form, file, data=data)
                 assert np.array_equal(mixing(file), expected)
