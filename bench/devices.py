@@ -1,6 +1,6 @@
 """Measure the all-reduce of large gradients: on an emulated accelerator, on the CPU, between hosts, and over gRPC alone.
 
-    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about nine minutes
+    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about twelve minutes
     python bench/devices.py --accelerator                   # a real model on all accelerators of this host, beside DDP
 
 All processes run on this host, which should be otherwise idle. The links need root and the package iproute2.
@@ -36,6 +36,8 @@ def milliseconds(result: Result, name: str = "step") -> str:
 
 def synchronisations() -> Rows:
     found = measure(Run("", f"{FAKE} --layers 100 --step-ms 1500 --steps 10 --warm-up 7", machines=2))
+    if found["step"] >= 1.5:  # the minimum of a replicated step
+        raise SystemExit(f"can't count the synchronisations, because the steps may be replicated: {found['reason']}")
     yield "fake device, 200 parameter tensors in 16 buckets", f"{found['syncs']:.0f} synchronisations", "", None
 
 
@@ -68,7 +70,8 @@ def on_cpu(millions: int) -> Rows:
 
 def on_links(seconds: int, options: str, precision: str) -> Rows:
     if slow_links.is_possible():
-        run = Run("", f"layers.py --step-ms {seconds}000 --steps 17", "slow links", 2, options=options, mbit=1000)
+        # If sharding is slower, it is retried in about steps 11 to 15. They must not determine the median.
+        run = Run("", f"layers.py --step-ms {seconds}000 --steps 30", "slow links", 2, options=options, mbit=1000)
         yield from against_ddp(f"2 hosts, 1 Gbit/s, 25M parameters, {seconds} s alone, {precision}", run)
 
 
@@ -105,7 +108,7 @@ CASES: dict[str, Callable[[], Rows]] = {
     "cpu-25m": partial(on_cpu, 25),
     "cpu-100m": partial(on_cpu, 100),
     "links": partial(on_links, 2, "--full-precision", "full precision"),
-    "links-8-bits": partial(on_links, 1, "", "int8"),
+    "links-8-bits": partial(on_links, 1, "", "int8 allowed"),
     "trusted-25m": partial(on_trusted_network, 25),
     "trusted-100m": partial(on_trusted_network, 100),
     "transport": transport,

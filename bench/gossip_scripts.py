@@ -58,7 +58,11 @@ DELAYS = "loop.py --batch 256 --sample-ms 1.6 --delay 1 --machine {peer} --steps
 DELAYS_OPTIONS = ["--algorithm dpsgd", "--algorithm matcha"]
 
 BYTES = "loop.py --sample-ms 3 --ballast 100000 --steps 250"
-BYTES_OPTIONS = ["--algorithm dpsgd --topology ring", "--algorithm matcha --topology ring --budget 0.5"]
+BYTES_OPTIONS = [
+    "--algorithm dpsgd --topology ring --no-mix-gradients",
+    "--algorithm dpsgd --topology ring",
+    "--algorithm matcha --topology ring --budget 0.5",
+]
 BYTES_QUERY = (
     "sum(last_over_time(grapevine_neighbor_sent_bytes_total[1h])) / sum(last_over_time(grapevine_rounds_total[1h]))"
 )

@@ -35,7 +35,8 @@ class Emulated(nn.Module):
         self.seconds = seconds
 
     def forward(self, x: Tensor) -> Tensor:
-        work = time.sleep if x.is_cpu else fake.work
+        # A reference to the module `fake` would make its streams part of the state of the script, which prevents sharding.
+        work = time.sleep if x.is_cpu else torch.get_device_module(x.device).work
         work(self.seconds / 3 * len(x))
         outputs = x + self.weight.mean() + self.bias
         if outputs.requires_grad:
