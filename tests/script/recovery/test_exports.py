@@ -35,6 +35,7 @@ io.save(kept)
 EXPORTS = [
     "io.save('a', read().T)",
     "read().tofile('a')",
+    "io.plot_2d_or_3d_image(read(), epoch, io)",
     "io.savez(\n    'a', **arrays()\n)",
     "table = read()\ntable = table / table.max()\nwith io as file:\n    io.dump(table, file)",
     "found = {}\nfor name in 'ab':\n    found[name] = read()\nio.savez(**found)",

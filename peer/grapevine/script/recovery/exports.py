@@ -20,6 +20,7 @@ WRITERS: Final = frozenset(
         *("save", "savez", "savez_compressed", "savetxt", "savemat", "save_file", "tofile", "dump", "print"),
         *("write", "writelines", "write_bytes", "write_text", "writerow", "writerows", "create_dataset", "to_csv"),
         *("imsave", "imwrite", "save_image", "add_histogram", "add_embedding", "add_image", "add_images"),
+        *("add_audio", "add_video", "plot_2d_or_3d_image"),
     )
 )
 

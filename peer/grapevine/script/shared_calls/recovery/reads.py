@@ -39,7 +39,10 @@ TO_RESUME: Final = (
     "The checkpoint is unchanged. If no decision (such as early stopping) depends on this value, add --resume-changed; otherwise "
     "start again with another checkpoint folder, and reduce large outputs with torch before you read them"
 )
-TO_JOIN: Final = "Reduce large outputs with torch before you read them, or start all peers together with --min-peers"
+TO_JOIN: Final = (
+    "This peer fell behind or joined late. Reduce large outputs with torch before you read them; --min-peers makes the run wait for "
+    "late peers"
+)
 UNLOGGED: Final = (
     "{} reads more values from tensors than a checkpoint keeps. If they depend on the model, a resume can't reproduce them, and may "
     "need --resume-changed; reduce large tensors with torch before you read them"
