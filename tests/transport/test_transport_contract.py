@@ -256,7 +256,7 @@ async def test_cancelling_before_the_vote_ends_the_exchange_at_both_peers(rig: R
     assert await loss_reasons(a.open(1, K(1, 0), x, at_b), b.open(0, K(1, 0), x, torch.empty(BIG))) == [None, None]
 
 
-async def test_an_exchange_can_be_cancelled_in_the_middle_of_a_vector(rig: Rig) -> None:
+async def test_an_exchange_can_be_cancelled_after_its_vector_is_announced(rig: Rig) -> None:
     a, b = await rig.pair()
     x = torch.ones(BIG)
     here, there = a.open(1, K(0, 0), x, torch.empty(BIG)), b.open(0, K(0, 0), None, torch.empty(BIG))
