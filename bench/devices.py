@@ -1,6 +1,7 @@
 """Measure the all-reduce of large gradients: on an emulated accelerator, on the CPU, between hosts, and over gRPC alone.
 
-    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about twelve minutes
+    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about eight minutes
+    python bench/devices.py --only trusted-25m trusted-100m # --trusted-network; these cases run only on request
     python bench/devices.py --accelerator                   # a real model on all accelerators of this host, beside DDP
 
 All processes run on this host, which should be otherwise idle. The links need root and the package iproute2.
@@ -117,9 +118,10 @@ CASES: dict[str, Callable[[], Rows]] = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=list(CASES), default=list(CASES), metavar="NAME")
+    in_study = [name for name in CASES if not name.startswith("trusted")]
+    parser.add_argument("--only", nargs="+", choices=list(CASES), default=in_study, metavar="NAME")
     parser.add_argument("--accelerator", action="store_true")
-    parser.add_argument("--insert", action="store_true", help="also write the table into the docs")
+    parser.add_argument("--insert", action="store_true", help="also replace the table in the studies")
     given = parser.parse_args()
     lines = [f"| step time, {time.strftime('%Y-%m-%d')} | Grapevine | reference | speedup |", "|---|--:|--:|--:|"]
     print(*lines, sep="\n")
