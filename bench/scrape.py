@@ -1,6 +1,6 @@
 """Measures how long the event loop of a peer is busy with a request for `/metrics`.
 
-    python bench/scrape.py [--neighbors 8 64] [--repeats 200]
+    python -m bench.scrape [--neighbors 8 64] [--repeats 200]
 
 In this time, the peer can't answer other peers. The peers train for 20 rounds in one process, without a real network. Their topology is a
 star, and the peer in the centre has the given number of neighbours. The table shows the median CPU time of this peer for one request.

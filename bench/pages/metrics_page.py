@@ -29,8 +29,8 @@ Each peer exports these metrics for Prometheus at `/metrics` on its `--metrics-p
 `peer` (number of the peer). The label `neighbor` is the id of a neighbour.
 A plug-in can add [metrics of its own](../guides/plug-ins.md#metrics).
 
-A scrape takes about 6 ms with 8 neighbours, and 24 ms with 64. In this time the peer does not answer others (`python bench/scrape.py`,
-2026-12-17).
+A scrape takes about 4 ms with 8 neighbours, and 18 ms with 64. In this time the peer does not answer others (`python -m bench.scrape`,
+2026-12-31).
 
 Useful queries:
 
