@@ -127,7 +127,12 @@ def test_losing_most_steps_to_an_unknown_length_is_an_error(machine: Start) -> N
 
 @RARE
 def test_a_small_site_gets_the_changes_that_the_script_makes_to_its_weights(machine: Start, tmp_path: Path) -> None:
+    """It copies the state after each step without a batch. All its batches count, so it must not be reported as missing."""
+    machine(SITE, "sites=2", "larger=1", "clamp=1").finish()
+    first, expected = torch.load(tmp_path / "weights.pt")
     small, large = run(machine, tmp_path, "", "larger=1 clamp=1")
+    assert (torch.load(tmp_path / "weights.pt")[1] - expected).norm() < 1e-3 * (expected - first).norm()
+    assert "missing" not in small + large
     assert lines("step", large)[-1] == lines("final", small)[0]
     assert "weights differed" not in large
 

@@ -53,6 +53,11 @@ def lead(step: int) -> int:
     return ("\n" + Path(os.environ["LOGS"], "peer-0.log").read_text()).count("\nrate ") - step
 
 
+def clamp() -> None:
+    if given["clamp"]:
+        model[0].weight.data.clamp_(-0.1, 0.1)
+
+
 def gradient_of(x: Tensor) -> Tensor:
     model.zero_grad()
     loss_of(x).backward()
@@ -78,6 +83,7 @@ def train_all_sites() -> None:
         nn.utils.vector_to_parameters(total / divisor, [each.grad for each in model.parameters()])
         for each in (*optimizers, *schedules):
             each.step()
+        clamp()
 
 
 def train(stop: int) -> None:
@@ -97,8 +103,7 @@ def train(stop: int) -> None:
         scaler.update()
         for schedule in schedules:
             schedule.step()
-        if given["clamp"]:
-            model[0].weight.data.clamp_(-0.1, 0.1)
+        clamp()
         assert all(each.grad is not None for each in model.parameters())
         print("step", zlib.crc32(weights().numpy()), flush=True)
         if "pause" in now:
