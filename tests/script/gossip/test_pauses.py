@@ -119,7 +119,9 @@ torch.save(model.state_dict(), "last.pt")
 
 @pytest.mark.processes
 def test_local_copies_are_named_and_a_pause_leaves_the_gradient_unchanged(machine: Start, tmp_path: Path) -> None:
+    """With mixed gradients, two replicas would differ only by rounding errors."""
     lines = """
+torch.manual_seed(0)
 model, teacher = (nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 4)) for _ in range(2))
 optimizer, ema = torch.optim.Adam(model.parameters(), 0.01), torch.optim.swa_utils.AveragedModel(model)
 x, first, initial = torch.randn(8, 8) + site, model[0].weight, copy.deepcopy(model)
@@ -130,7 +132,7 @@ for number in range(9):
     if number in (3, 6):
         expected, clones = first.grad.clone(), [each.clone() for each in model.parameters()]
         best = copy.deepcopy(model)
-        assert not first.equal(clones[0])
+        assert not first.allclose(clones[0], atol=1e-3)
         if number == 3:
             assert torch.autograd.grad(loss, first)[0].equal(expected)
         else:
@@ -143,7 +145,7 @@ torch.save(clones, "clones.pt")
 torch.save(clones[:2], "encoder.pt")
 torch.save([model, best.half(), initial, teacher, optimizer.state_dict(), first.grad], "common.pt")
 """
-    output, _ = run(machine, tmp_path, BEGIN + lines)
+    output, _ = run(machine, tmp_path, BEGIN + lines, f"{EXACT} --no-mix-gradients")
     assert "ema.pt holds weights that are not the cluster's mean: the script copied" in output
     assert "instead of the cluster's mean: ema.pt, clones.pt, encoder.pt\n" in output
 
