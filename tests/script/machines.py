@@ -89,7 +89,9 @@ class Machine:
         self.wait_for(pattern, count=len(self._matches(pattern)) + count)
 
     def wait_until_ahead(self, pattern: str) -> None:
-        """Wait until a machine that starts now must fast-forward, however quickly it starts. pattern: a line of each step."""
+        """Wait until a machine that starts now is far behind, however quickly it starts. pattern: a line of each step.
+
+        It then fast-forwards if the run has replicated a shardable pass, or has gradients that are too large for the log."""
         self.wait_for(pattern, count=NEAR_ENTRIES + 1)
         time.sleep(NEAR_SECONDS)
         self.wait_for_more(pattern, 2)

@@ -208,6 +208,7 @@ def test_a_restored_generator_repeats_sharded_dropout_without_a_budget() -> None
 
 
 #: The model mixes its samples, and its two blocks have dropout. The budget of each peer allows checks from the step in its argument on.
+#: Its gradients are too large for the log. Otherwise a late peer could catch up by applying them, without a fast-forward.
 UNLIKE_BUDGETS: Final = """
 from grapevine.script.shared_calls.profile.budget import TimeBudget
 
@@ -222,8 +223,9 @@ def show(step):
     rows_computed = 0
 
 show(-1)
-model = Model(*(nn.Sequential(nn.Linear(4, 4), nn.Dropout(), Slow()) for _ in range(2)))
-train(model, torch.optim.SGD(model.parameters(), 0.1), steps=None, after_backward=show)
+blocks = ([nn.Linear(4, 192), nn.Linear(192, 192), nn.Linear(192, 4), nn.Dropout(), Slow()] for _ in range(2))
+model = Model(*(nn.Sequential(*layers) for layers in blocks))
+train(model, torch.optim.SGD(model.parameters(), 0.01), steps=None, after_backward=show)
 print("next number", torch.rand(()).item())
 """
 
