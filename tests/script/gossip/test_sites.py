@@ -130,9 +130,10 @@ def test_a_small_site_gets_the_changes_that_the_script_makes_to_its_weights(mach
     """It copies the state after each step without a batch. All its batches count, so it must not be reported as missing."""
     machine(SITE, "sites=2", "larger=1", "clamp=1").finish()
     first, expected = torch.load(tmp_path / "weights.pt")
-    small, large = run(machine, tmp_path, "", "larger=1 clamp=1")
+    small, large = run(machine, tmp_path, "", "larger=1 clamp=1 no_replay=1")
     assert (torch.load(tmp_path / "weights.pt")[1] - expected).norm() < 1e-3 * (expected - first).norm()
     assert "missing" not in small + large
+    assert "a small site must copy the model often" in small
     assert lines("step", large)[-1] == lines("final", small)[0]
     assert "weights differed" not in large
 
@@ -182,8 +183,10 @@ def test_all_sites_use_the_highest_learning_rate(options: str, machine: Start, t
 
 
 def test_a_site_that_changes_its_weights_gets_the_common_ones(machine: Start, tmp_path: Path) -> None:
-    one, other = run(machine, tmp_path, "--closing barrier", "change=5")
+    one, other = run(machine, tmp_path, "--closing barrier", "change=5 no_replay=1")
     assert "weights differed" in other
+    assert "the model is in weights.pt" in one
+    assert "the model is in" not in other
     assert lines("step", one) == lines("step", other)
 
 

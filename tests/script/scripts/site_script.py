@@ -2,6 +2,7 @@
 
 larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
 sgd, fused: other optimizers. equal: as --weighting peers. manual: no DataLoader. clamp: the script limits its weights after each step.
+no_replay: the script fails if Grapevine begins a replay.
 After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`, and with `hold` for the file go.
 stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite.
 From this step on, the last site is faulty. pixels: its inputs are too large. nan: its loss is NaN. rate: its learning rate is too high."""
@@ -23,6 +24,9 @@ from torch.utils.data import DataLoader
 
 given = defaultdict(int, {name: int(value) for name, value in (word.split("=") for word in sys.argv[1:])})
 site = given.get("site")
+if given["no_replay"]:
+    del sys.modules["grapevine.script.recovery.inventory"].Inventory.begin_replay
+    del sys.modules["grapevine.script.file_access.replay"].Replay.begin_stale
 factors = [1 + number * given["larger"] for number in range(given["sites"])]
 torch.manual_seed(0)
 data = [torch.randn(8 * 8 * factor, 80) + 0.2 * number for number, factor in enumerate(factors)]

@@ -49,7 +49,7 @@ class GradientLink(ScriptLink):
     def is_skipping(self) -> bool:
         if self.has_ended:  # the reduced gradients of later steps do not concern it
             return self._has_ended_skipping
-        # A script that gets a state in place of a reduced gradient has contributed to that step.
+        # A script that gets a state in place of a reduced gradient has already computed its part of that step.
         steps = self.last.steps if self.last.offer is None else self.last.offer.key[0]
         return steps < self._trainer.position or self._trainer.log.is_stale or self._is_over
 

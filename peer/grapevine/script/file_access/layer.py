@@ -164,6 +164,8 @@ class FileLayer:
             return [str(original(each)) for each in self._withheld.files()] if self._unsaved is None else self._unsaved
 
     def place_of_model(self) -> Path | None:
+        if self._workplace.local_rank:  # its files are discarded
+            return None
         with paused():
             return place_of_model([*self._operations.models], self._history.results.home)
 

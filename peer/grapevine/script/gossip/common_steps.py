@@ -21,6 +21,10 @@ DRIFTED: Final = (
     "this peer's weights differed from the global model, so they were overwritten with it; load or change weights, "
     "and call the optimizers, in the same way on all peers"
 )
+SMALL_SITE_DRIFTED: Final = (
+    "this site's weights differed from the global model, so they were overwritten with it. If the script changes its weights "
+    "between steps, a small site must copy the model often, which is slow; equally many batches at all sites avoid that"
+)
 OVERRIDDEN: Final = (
     "the peers differ in the optimizer setting {!r}, so this one uses the value of another, whatever the script prints"
 )
@@ -45,10 +49,17 @@ class CommonSteps(Participant):
         super().__init__(*parts)
         self.slots = slots
         self._applied = 0, 0  # the last all-reduce that was applied to the weights
+        self._offered = 0  # the step of the last gradient that was sent
         self._is_outdated = False  # whether the current gradient belongs to other weights
         layers = self.model.batch_norms
         self.may_freeze = self._request.freezes_automatically and is_safe_to_freeze(layers)
         self._shift = FeatureShift(layers if self.may_freeze else ())
+
+    @property
+    def replays(self) -> bool:
+        # A diverged site gets a state inside `optimizer.step()`. Usually, that only replaces the update of this step.
+        is_repair = self._request.has_own_data and self.mixed.has_drifted and self.mixed.position == self._offered
+        return super().replays and not is_repair
 
     @property
     def _keeps_gradient(self) -> bool:
@@ -74,6 +85,7 @@ class CommonSteps(Participant):
             settings, rate = self._settings(optimizer, own)
             offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
             offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride, base=history.base)
+            self._offered = offer.key[0]
             self._report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:
                 return AllReduceResult(own.weight, own.present, own.is_finite, "")
@@ -113,7 +125,7 @@ class CommonSteps(Participant):
             self._is_outdated = self.model.has_changed and self._gradients.summing is not None
             self._shift.reset()
         if reply.has_drifted:
-            self.say_once(DRIFTED)
+            self.say_once(SMALL_SITE_DRIFTED if self.count.plan.stride > 1 else DRIFTED)
         super()._load(reply)
 
     def _pack(self, *, ends_phase: bool) -> Tensor | None:

@@ -136,7 +136,7 @@ class GossipLoop(Engine):
     def _is_behind(self) -> bool:
         if (script := self._script) is None or script.is_current:
             return False
-        return script.count.steps < script.mixed.position or script.skipped.is_pending
+        return script.replays or script.skipped.is_pending
 
     # for the cluster
 

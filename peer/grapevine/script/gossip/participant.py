@@ -103,6 +103,11 @@ class Participant(ABC):
         return self.is_over or self.count.steps < self.mixed.position or is_in_step
 
     @property
+    def replays(self) -> bool:
+        """Whether the script's own code runs in skipped steps, so that its variables and files can be wrong."""
+        return self.count.steps < self.mixed.position
+
+    @property
     def is_over(self) -> bool:
         """Whether the loop skips all its remaining steps."""
         return self.mixed.is_over or self.is_stopped
@@ -301,7 +306,8 @@ class Participant(ABC):
 
     def _load(self, reply: MixedModel) -> None:
         was_over, self.mixed = self.mixed.is_over, reply
-        self.skipped.skip_to(reply.position)
+        if self.replays:
+            self.skipped.skip_to(reply.position)
         if reply.state or reply.moments:
             self._state = Received(reply)
             self._state.replay(self._reads, self.skipped, self.provenance)

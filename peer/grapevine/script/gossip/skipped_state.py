@@ -68,9 +68,8 @@ class SkippedState:
         return self._saved is not None and self._saved["point"][2] != Moment.AFTER_LOOP
 
     def skip_to(self, position: int) -> None:
-        if position > self._count.steps:
-            self._position = position
-            self._inventory.begin_replay()
+        self._position = position
+        self._inventory.begin_replay()
 
     def expect(self, saved: dict[str, Any]) -> None:
         """Take a state, and load it if the script has passed its point. Raises ClusterError."""
